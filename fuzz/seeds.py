@@ -162,6 +162,7 @@ def main() -> None:
         *gguf_seeds(),
         *protobuf_seeds(),
         *archive_seeds(),
+        ("binaries", Path("/bin/sh").read_bytes()[:2048]),
     ]
 
     # Touch only the named fuzzers: others may be running, and `archives` treats any change in its folder as a bug.

@@ -163,6 +163,14 @@ pub struct JobStatus {
     #[serde(skip_serializing_if = "crate::is_default")]
     #[serde(rename = "processes")]
     pub process_mode: ProcessMode,
+    /// The process counts with which a command's program can keep its global batch. Empty if any
+    /// count will do.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub fitting_sizes: BTreeSet<u32>,
+    /// The last generation before a user resumed a command. In-memory checkpoints up to that
+    /// generation are not restored.
+    #[serde(skip_serializing_if = "crate::is_default")]
+    pub generation_at_resume: Generation,
     /// A user stopped the job while its ranks were not connected. They connect once more to write a
     /// checkpoint.
     #[serde(default)]

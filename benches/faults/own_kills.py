@@ -1,8 +1,11 @@
 """Kills ranks and workers of a `cohort.torch` program at random moments, also during recoveries.
 
-Usage: benches/faults/own_kills.py CLUSTER VENV [--kills 100] [--seed 1] [--spares N]
+Usage: benches/faults/own_kills.py CLUSTER VENV [--kills 100] [--seed 1] [--spares N] [--groups]
 The program, peer_ledger.py, runs on 1 to 4 ranks of three workers. Fails unless each epoch has used every
 sample once, and the weights are those of an undisturbed run without a cluster. Needs boto3.
+
+With `--groups`, it runs as two replica groups of two FSDP2 ranks, one of which spans two workers. The undisturbed
+run is not sharded.
 """
 
 import argparse
@@ -35,6 +38,8 @@ FAULT_WEIGHTS = {
 }
 # The largest allowed difference between a weight and its value in the undisturbed run.
 TOLERANCE = 1e-5
+MAX_RANKS = 4
+GROUP_SIZE = 2
 
 
 class ProgramMonitor:
@@ -58,8 +63,9 @@ class ProgramMonitor:
         # Signal 0 only checks that the process exists.
         return [pid for pid in started_pids if signal_if_in_folder(pid, 0, self.folder)]
 
-    def has_stepped(self, since: float) -> bool:
-        return any(event["time"] > since for event in self.events("step")[-1:])
+    def has_stepped(self, since: float, min_ranks: int) -> bool:
+        last_steps = self.events("step")[-1:]
+        return any(event["time"] > since and event["ranks"] >= min_ranks for event in last_steps)
 
     def choose_victims(self, fault: str, rng: random.Random) -> list[int]:
         live_pids = self.alive()
@@ -94,7 +100,8 @@ def inject_faults(
 
     def has_recovered() -> bool:
         assert run_process.poll() is None, "the command has ended"
-        return program.has_stepped(last_kill_at + 0.1)
+        # Without waiting for both groups, most kills would hit the only one, and test just checkpoints.
+        return program.has_stepped(last_kill_at + 0.1, MAX_RANKS if args.groups else 1)
 
     while kills < args.kills:
         # About 30 % of the kills do not wait for the previous recovery.
@@ -102,7 +109,7 @@ def inject_faults(
             time.sleep(rng.uniform(0, 0.6))
         else:
             wait_until("a step", has_recovered)
-            time.sleep(rng.uniform(0, 2.5))
+            time.sleep(rng.uniform(0, 0.5 if args.groups else 2.5))
 
         is_recovering = not has_recovered()
         [fault] = rng.choices(list(FAULT_WEIGHTS), list(FAULT_WEIGHTS.values()))
@@ -112,7 +119,7 @@ def inject_faults(
                 continue
             key = rng.choice(running_workers)
             cluster.kill(key)
-            stopped_workers[key] = kills + rng.randint(1, 6)
+            stopped_workers[key] = kills if args.groups else kills + rng.randint(1, 6)
         elif not [
             pid
             for pid in program.choose_victims(fault, rng)
@@ -137,9 +144,6 @@ def inject_faults(
 
 def run_benchmark(cluster: ReplicatedCluster, args: argparse.Namespace) -> bool:
     wait_until("a leader", cluster.leader)
-    # Replace the harness's default worker with those in `WORKERS`.
-    cluster.processes[0].terminate()
-    cluster.processes[0].wait()
     for key in WORKERS:
         start_worker(cluster, key, args.spares)
 
@@ -155,7 +159,10 @@ def run_benchmark(cluster: ReplicatedCluster, args: argparse.Namespace) -> bool:
         "run",
         "--name=killed",
     ]
-    command += ["--shared-folder", "--ranks=1..4", f"--spares={args.spares}", "--", *script]
+    min_ranks = GROUP_SIZE if args.groups else 1
+    group_flags = [f"--group-size={GROUP_SIZE}"] if args.groups else []
+    command += ["--shared-folder", f"--ranks={min_ranks}..{MAX_RANKS}", f"--spares={args.spares}"]
+    command += [*group_flags, "--", *script, *group_flags]
 
     started_at = time.monotonic()
     with open(cluster.folder / "run.log", "wb") as log:
@@ -213,17 +220,20 @@ def main() -> None:
     parser = argparse.ArgumentParser()
     parser.add_argument("cluster", type=os.path.abspath)
     parser.add_argument("venv", type=os.path.abspath)
-    parser.add_argument("--kills", type=int, default=100)
+    parser.add_argument("--kills", type=int, help="100 by default, or 50 with --groups")
+    parser.add_argument("--groups", action="store_true", help="use 2x2 sharded ranks")
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--spares", type=int, default=0)
     parser.add_argument("--keep", type=Path, help="a new folder for the logs, which stays")
     args = parser.parse_args()
+    if args.kills is None:
+        args.kills = 50 if args.groups else 100
 
     os.environ.update(ENVIRONMENT)
     with tempfile.TemporaryDirectory(prefix="cohort-own-kills.") as temp_dir:
         folder = (args.keep or Path(temp_dir)).resolve()
         folder.mkdir(exist_ok=True)
-        with ReplicatedCluster(args.cluster, folder) as cluster:
+        with ReplicatedCluster(args.cluster, folder, has_worker=False) as cluster:
             passed = run_benchmark(cluster, args)
     sys.exit(0 if passed else 1)
 

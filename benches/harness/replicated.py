@@ -29,6 +29,7 @@ class ReplicatedCluster(Cluster):
         coordinators: int = 3,
         coordinator_settings: str = "",
         store_settings: str = "",
+        has_worker: bool = True,
     ) -> None:
         super().__init__(program, folder, "--config", "1.toml", "--dir", "client")
         ports = free_ports(2 * coordinators)
@@ -51,7 +52,8 @@ class ReplicatedCluster(Cluster):
 
         for node in self.http:
             self.start(node, node, "coordinator")
-        self.start(0, 1, "worker", "--name", "w", "--slots", "16")
+        if has_worker:
+            self.start(0, 1, "worker", "--name", "w", "--slots", "16")
 
         self.surviving = set(self.http)
         self.lock = threading.Lock()

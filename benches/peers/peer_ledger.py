@@ -13,6 +13,7 @@ from pathlib import Path
 
 import torch
 from torch import nn
+from torch.distributed.fsdp import fully_shard
 
 import cohort.torch
 
@@ -32,6 +33,7 @@ def main() -> None:
     parser = argparse.ArgumentParser()
     parser.add_argument("--steps", type=int, default=10**6, help="or until the file `stop` exists")
     parser.add_argument("--pause", type=float, default=0, help="seconds for each microbatch")
+    parser.add_argument("--group-size", type=int, help="shard the model over this many ranks")
     args = parser.parse_args()
 
     log(event="started")
@@ -40,12 +42,18 @@ def main() -> None:
     targets = inputs[:, :4].sin()
     net = nn.Sequential(nn.Linear(16, 64), nn.Tanh(), nn.Dropout(0.2), nn.Linear(64, 4))
     sample_counts = nn.Embedding.from_pretrained(torch.zeros(SAMPLES, 1), freeze=False)
+    if args.group_size:
+        mesh = cohort.torch.init_group(args.group_size)
+        for module in (net[0], net, sample_counts):
+            fully_shard(module, mesh=mesh)
+
     adam = torch.optim.AdamW(net.parameters(), lr=0.003)
     run = cohort.torch.Run(
         model=nn.ModuleList([net, sample_counts]),
         optimizer=[adam, torch.optim.SGD(sample_counts.parameters(), lr=1, maximize=True)],
         scheduler=torch.optim.lr_scheduler.CosineAnnealingWarmRestarts(adam, 50),
         checkpoint_seconds=2,
+        group_size=args.group_size,
     )
 
     for step in run.steps(
@@ -54,7 +62,9 @@ def main() -> None:
         with step:
             epoch_offset = (step.number - 1) % EPOCH_STEPS * GLOBAL_BATCH
             if epoch_offset == 0:
-                distinct_counts = sample_counts.weight.unique().tolist()
+                counts = sample_counts.state_dict()["weight"]
+                local_counts = counts.to_local() if args.group_size else counts
+                distinct_counts = local_counts.unique().tolist()
                 log(event="epoch", epoch=step.epoch, counts=distinct_counts, ranks=run.world_size)
 
             batch_size = min(GLOBAL_BATCH, SAMPLES - epoch_offset)
@@ -69,7 +79,10 @@ def main() -> None:
         if step.done and Path("stop").exists():
             run.stop()
 
-    weights = nn.utils.parameters_to_vector([*net.parameters(), sample_counts.weight])
+    parameters = [*net.parameters(), sample_counts.weight]
+    if args.group_size:
+        parameters = [parameter.full_tensor() for parameter in parameters]
+    weights = nn.utils.parameters_to_vector(parameters)
     log(event="ended", steps=run.completed, weights=weights.tolist())
 
 

@@ -42,10 +42,15 @@ struct AppliedStep {
 struct TrainingScript(PathBuf);
 
 impl TrainingScript {
-    /// Starts the script as a job named `t`.
+    /// Starts `train.py` as a job named `t`.
     fn start(cluster: &Path, folder: &Path, python: &str, flags: &str) -> Self {
-        let script = folder.join("train.py");
-        fs::copy(repo_path("tests/cluster/in_place/train.py"), &script).expect("copied");
+        Self::start_script("train.py", cluster, folder, python, flags)
+    }
+
+    /// Starts a script from `in_place/` that uses the same files as `train.py`.
+    fn start_script(name: &str, cluster: &Path, folder: &Path, python: &str, flags: &str) -> Self {
+        let script = folder.join(name);
+        fs::copy(repo_path("tests/cluster/in_place").join(name), &script).expect("copied");
         let mut args = vec!["run", "--detach", "--name", "t", "--env", "OMP_NUM_THREADS=1"];
         args.extend(flags.split(' ').chain(["--", python, path_str(&script), path_str(folder)]));
         invoke_cli(cluster, &args).expect_code(0);
@@ -181,6 +186,53 @@ fn ranks_leave_and_join_without_changing_the_global_batch() {
     assert!(!log.contains("from the checkpoint"), "{log}");
 }
 
+#[test]
+fn a_replica_group_outlives_another_and_restores_its_replacement() {
+    let Some(python) = test_python() else { return };
+    let folder = &*new_scratch_dir();
+    let dir = folder.join("cluster");
+    let _cluster = cluster_up_with_slots(&dir, 2, &["--workers", "2"]);
+    let flags = "--group-size 2 --ranks 2..4";
+    let training = TrainingScript::start_script("sharded.py", &dir, folder, &python, flags);
+
+    let initial_pids = training.wait_for_steps(4, &[]);
+    kill(initial_pids[1], Signal::SIGKILL).expect("it runs");
+    let pids_after_kill = training.wait_for_steps(4, &initial_pids[..2]);
+    assert!(initial_pids[2..].iter().all(|pid| pids_after_kill.contains(pid)));
+
+    // Without a whole group, only the checkpoint is left.
+    eventually("a checkpoint", || fetch_job_status(&dir, "t")["checkpoint"]["step"].as_u64());
+    kill(pids_after_kill[0], Signal::SIGKILL).expect("it runs");
+    kill(pids_after_kill[3], Signal::SIGKILL).expect("it runs");
+    training.wait_for_steps(4, &pids_after_kill);
+
+    // The steps since that checkpoint were repeated, which `finish` would reject.
+    training.touch("steps");
+    let log = training.finish(&dir);
+    assert_eq!(log.matches("continuing from the checkpoint").count(), 1, "{log}");
+    assert!(fetch_job_status(&dir, "t")["model"].is_object(), "{log}");
+}
+
+#[test]
+fn a_stream_gives_every_sample_once_across_kills_and_sizes() {
+    let Some(python) = test_python() else { return };
+    let folder = &*new_scratch_dir();
+    let dir = folder.join("cluster");
+    let _cluster = cluster_up_with_slots(&dir, 1, &["--workers", "2"]);
+    let training =
+        TrainingScript::start_script("streamed.py", &dir, folder, &python, "--ranks 1..2");
+
+    let initial_pids = training.wait_for_steps(2, &[]);
+    kill(initial_pids[0], Signal::SIGKILL).expect("it runs");
+    assert!(training.wait_for_steps(2, &initial_pids[..1]).contains(&initial_pids[1]));
+
+    invoke_cli(&dir, &["drain", "w2"]).expect_code(0);
+    training.wait_for_steps(1, &[]);
+
+    let log = training.finish(&dir);
+    assert!(!log.contains("from the checkpoint"), "{log}");
+}
+
 /// Creates a Python interpreter that a project's Unix user can run, because that user may be unable
 /// to read `python`. The result is a venv of the system Python in `folder`, with the packages of
 /// `python` hard-linked into it. Returns `None` if the versions differ or linking fails.
@@ -278,12 +330,37 @@ fn standalone_python(python: &str) -> Command {
     command
 }
 
-#[test]
-fn gradients_checkpoints_and_usage_errors_work_without_a_cluster() {
+/// Runs a file of Python test cases from `in_place/`.
+fn run_cases(name: &str) {
     let Some(python) = test_python() else { return };
     let folder = &*new_scratch_dir();
-    let cases = repo_path("tests/cluster/in_place/cases.py");
+    let cases = repo_path("tests/cluster/in_place").join(name);
     run(standalone_python(&python).arg(cases).arg(folder)).expect_code(0);
+}
+
+#[test]
+fn gradients_checkpoints_and_usage_errors_work_without_a_cluster() {
+    run_cases("cases.py");
+}
+
+#[test]
+fn sharded_layouts_match_an_unsharded_run_or_are_refused() {
+    run_cases("group_cases.py");
+}
+
+#[test]
+fn streams_continue_at_their_positions() {
+    run_cases("stream_cases.py");
+}
+
+#[test]
+fn unusual_state_is_kept_or_named() {
+    run_cases("state_cases.py");
+}
+
+#[test]
+fn no_update_uses_a_collective_that_completes_late() {
+    run_cases("nccl_cases.py");
 }
 
 #[test]

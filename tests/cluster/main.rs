@@ -1,6 +1,7 @@
 //! End-to-end tests of the `cluster` binary. All modules build into one test binary, because
 //! linking is slow.
 
+mod accelerate;
 mod apps;
 mod archive;
 mod audit;
@@ -9,7 +10,9 @@ mod bad_hosts;
 mod base_models;
 mod bench_collective;
 mod bench_faults;
+mod binaries;
 mod builds;
+mod burn;
 mod capacity;
 mod capture;
 mod chaos;
@@ -111,6 +114,7 @@ mod sharded_models;
 mod sharded_resize;
 mod sharded_saves;
 mod slow_store;
+mod snapshots;
 mod staged;
 mod store_outages;
 mod streamed_images;

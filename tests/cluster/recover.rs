@@ -19,30 +19,64 @@ fn script_path(name: &str) -> String {
     repo_path("tests/cluster/recover").join(name).display().to_string()
 }
 
-/// Runs `cases.py` through `cluster run --recover`, which installs the recovery hooks.
-fn run_recovery_cases(library: &str) {
+/// Runs a file of cases through `cluster run --recover`, which installs the recovery hooks.
+fn run_recovery_cases(file: &str, library: &str, expected_output: &str) {
     let Some(python) = test_python() else { return };
     let folder = &*new_scratch_dir();
     let dir = folder.join("c");
     let cluster_process = cluster_up_with_slots(&dir, 1, &[]);
 
-    let script = script_path("cases.py");
+    let script = script_path(file);
     let results_dir = folder.display().to_string();
     let run_args = ["run", "--recover", "--cold", "--env", "OMP_NUM_THREADS=1", "--", &python];
     let job_output =
         common::invoke_cli(&dir, &[&run_args[..], &[&script, &results_dir, library]].concat());
-    assert!(job_output.expect_code(0).stdout.contains("passed: early_stopping_keeps_its_count"));
+    assert!(job_output.expect_code(0).stdout.contains(expected_output));
     cluster_process.stop();
 }
 
 #[test]
 fn interrupted_trainer_runs_match_the_baseline() {
-    run_recovery_cases("trainer");
+    run_recovery_cases("cases.py", "trainer", "passed: early_stopping_keeps_its_count");
 }
 
 #[test]
 fn interrupted_lightning_runs_match_the_baseline() {
-    run_recovery_cases("lightning");
+    run_recovery_cases("cases.py", "lightning", "passed: early_stopping_keeps_its_count");
+}
+
+#[test]
+fn trainer_keeps_or_names_the_state_of_the_script() {
+    run_recovery_cases("state_cases.py", "trainer", "all cases passed");
+}
+
+#[test]
+fn trainer_survives_notices_with_shards_hangs_and_late_collectives() {
+    run_recovery_cases("distributed_cases.py", "trainer", "all cases passed");
+}
+
+#[test]
+fn lightning_keeps_or_names_the_state_of_the_script() {
+    run_recovery_cases("state_cases.py", "lightning", "all cases passed");
+}
+
+#[test]
+fn lightning_survives_notices_with_shards_hangs_and_late_collectives() {
+    run_recovery_cases("distributed_cases.py", "lightning", "all cases passed");
+}
+
+#[test]
+fn after_a_hang_and_a_drain_training_continues_on_a_size_that_fits() {
+    let Some(python) = test_python() else { return };
+    let folder = &*new_scratch_dir();
+    let dir = folder.join("c");
+    let cluster_process = cluster_up_with_slots(&dir, 1, &["--workers", "3"]);
+
+    let mut scenario = Command::new(&python);
+    scenario.arg(script_path("elastic.py")).arg(env!("CARGO_BIN_EXE_cluster")).arg(folder);
+    let status = scenario.env("COHORT_DIR", &dir).status().expect("Python starts");
+    assert!(status.success(), "{status}");
+    cluster_process.stop();
 }
 
 #[test]

@@ -262,6 +262,11 @@ fn step_cache_accounts_for_uris_markers_and_model_data() {
 }
 
 #[test]
+fn mirrored_strategy_instances_reach_each_other_through_tf_config() {
+    run_scripts_in_env("COHORT_TEST_SAGEMAKER", "mirrored_strategy");
+}
+
+#[test]
 fn mpi_distribution_sums_values_across_two_instances() {
     if find_python("COHORT_TEST_MPI").is_some() {
         run_scripts_in_env("COHORT_TEST_SAGEMAKER", "mpi");

@@ -339,3 +339,56 @@ fn pytorch_behaves_the_same_warm_and_cold() {
     }
     fixture.cluster.stop();
 }
+
+/// Runs a scenario of `scenarios.py`, which starts its own cluster. `python_variable` names the
+/// Python environment that the scenario needs, if any.
+fn run_scenario(name: &str, python_variable: Option<&str>) {
+    let python = python_variable.map_or(Some("python3".into()), crate::sagemaker::find_python);
+    let Some(python) = python else { return };
+
+    let folder = &*new_scratch_dir();
+    let mut command = std::process::Command::new(python);
+    command.arg("-B").arg(repo_path("tests/cluster/warm/scenarios.py"));
+    command.arg(crate::common::binary_under_test()).arg(folder).arg(name);
+    eprint!("{}", run(&mut command).expect_code(0).stdout);
+}
+
+#[test]
+fn a_fork_sees_the_image_and_opt_ml_of_its_own_start() {
+    run_scenario("mounts", None);
+}
+
+#[test]
+fn images_and_opt_ml_restart_warm_without_root() {
+    run_scenario("rootless", None);
+}
+
+#[test]
+fn a_fork_has_the_files_of_a_fresh_import_or_starts_cold() {
+    run_scenario("files", None);
+}
+
+#[test]
+fn an_estimator_of_the_sdk_restarts_warm() {
+    run_scenario("estimator", Some("COHORT_TEST_SAGEMAKER"));
+}
+
+#[test]
+fn torchrun_and_its_processes_restart_warm() {
+    run_scenario("torchrun", Some("COHORT_TEST_PYTHON"));
+}
+
+#[test]
+fn a_standby_host_starts_warm_without_having_run_the_script() {
+    run_scenario("standby", None);
+}
+
+#[test]
+fn a_hardware_error_uses_no_retry_but_a_cuda_assertion_does() {
+    run_scenario("hardware", None);
+}
+
+#[test]
+fn a_stop_waits_only_while_a_save_makes_progress() {
+    run_scenario("saving", None);
+}

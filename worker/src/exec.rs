@@ -29,6 +29,7 @@ pub(crate) mod subprocess;
 #[cfg(test)]
 mod tests;
 mod user;
+pub(crate) mod warm;
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -74,6 +75,8 @@ use replica::ReplicaLauncher;
 pub(crate) use start::StartMode;
 pub(crate) use stored::StoredData;
 
+use crate::binary::check::check_runnable;
+use crate::binary::copy::select_program;
 use crate::setup::SetupMarker;
 use crate::tasks::run_folder::view::offer_view;
 use crate::working::WorkingFolder;
@@ -322,6 +325,7 @@ impl ExecSteps for ExecPlan {
             Some(replica) => replica.run(command, host_listener),
             None => {
                 self.write_marker(SetupMarker::Prepared);
+                warm::wait_if_standby();
                 command.exec()
             }
         };
@@ -377,6 +381,12 @@ impl ExecSteps for ExecPlan {
         let (git_secrets, secrets): (Vec<_>, Vec<_>) =
             secrets.into_iter().partition(|(name, _)| name.starts_with(GIT_SECRET_PREFIX));
 
+        if let Some(opt_ml) = self.opt_ml.as_ref().filter(|_| warm::is_fork_server()) {
+            // An earlier server may have left its files.
+            for folder in [&opt_ml.folder, &opt_ml.changes_dir] {
+                container::force_remove_dir(folder).map_err(file_error(folder))?;
+            }
+        }
         let opt_ml =
             self.opt_ml.as_ref().map(|opt_ml| opt_ml.prepare(&argv, inputs)).transpose()?;
         if let Some((models, opt_ml)) = self.models.as_ref().zip(self.opt_ml.as_ref()) {
@@ -427,7 +437,10 @@ impl ExecSteps for ExecPlan {
             // Make Cohort's Python package read-only, because programs outside the image run the
             // same files.
             let _ = package.as_deref().map(namespace::make_read_only);
-            argv = container_state.argv;
+            // A fork server must not run the image's entry point.
+            if !warm::is_fork_server() {
+                argv = container_state.argv;
+            }
             environment = container_state.environment;
             image_workdir = container_state.folder;
             image = Some(container_state.image);
@@ -571,11 +584,16 @@ impl ExecSteps for ExecPlan {
         }
 
         let program = argv.first().cloned().unwrap_or_default();
-        let mut command = Command::new(&program);
+        let executable = select_program(program.clone());
+        check_runnable(&executable, &environment, self.container.is_some())
+            .map_err(|error| ExecError::Program { program: program.clone(), error })?;
+
+        let mut command = Command::new(executable);
         if self.container.is_some() {
             command.env_clear();
         }
         command.args(argv.iter().skip(1)).envs(environment).stdin(Stdio::null());
+        command.env_remove(warm::SERVER_VARIABLE);
         Ok((program, command))
     }
 }

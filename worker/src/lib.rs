@@ -12,11 +12,13 @@
 
 #![deny(unsafe_code)]
 
+mod binary;
 mod credentials;
 mod descriptors;
 mod error;
 mod exec;
 mod host;
+mod model_server;
 pub mod offload;
 mod output;
 mod paths;
@@ -25,6 +27,7 @@ mod provenance;
 mod rules;
 mod session;
 mod setup;
+mod snapshots;
 mod stores;
 mod tasks;
 mod tenant;
@@ -33,6 +36,8 @@ mod worker;
 mod working;
 
 pub use api::terminal::strip_escapes;
+pub use binary::copy::{add_binary_to_code, binary_build_id, is_burn_program};
+pub use binary::header::is_binary;
 pub use error::WorkerError;
 pub use exec::{
     DownloadReport, ExecError, Executor, PythonSupport, check_python_support, download_packages,
@@ -44,6 +49,7 @@ pub use host::locked_memory::LockedMemory;
 pub use host::network::nccl_environment;
 pub use host::procfs;
 pub use host::resources::detect_local_resources;
+pub use model_server::{MODEL_SERVER_FILE, parse_model_server};
 pub use provenance::code::{IGNORE_FILE, source_files};
 pub use tasks::app::has_issued_keys;
 pub use tasks::program::standalone::StandaloneWorkspace;

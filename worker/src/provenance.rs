@@ -28,6 +28,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::warn;
 
+use crate::binary::copy::{LocalBinary, add_binary_to_code};
 use crate::exec::SetupReport;
 use crate::output::metrics::open_regular;
 use crate::tasks::context::WorkerContext;
@@ -59,9 +60,13 @@ pub(crate) struct ProvenanceCollector {
 #[derive(Debug)]
 enum CodeSource {
     Uploaded(SourceId),
-    /// Code that runs from its original folder without being uploaded, as (folder, files that the
-    /// arguments refer to).
-    InPlace(PathBuf, Vec<PathBuf>),
+    /// Code that runs from its original folder without being uploaded.
+    InPlace {
+        folder: PathBuf,
+        /// The files that the arguments refer to.
+        referenced_files: Vec<PathBuf>,
+        binary: Option<LocalBinary>,
+    },
 }
 
 /// A handle to a running collection.
@@ -98,8 +103,10 @@ impl ProvenanceCollector {
         is_alone: bool,
         project: Option<&str>,
     ) -> Self {
-        let in_place = |folder: &Path| {
-            CodeSource::InPlace(folder.to_owned(), code::referenced_paths(spec, folder))
+        let in_place = |folder: &Path| CodeSource::InPlace {
+            folder: folder.to_owned(),
+            referenced_files: code::referenced_paths(spec, folder),
+            binary: LocalBinary::from_spec(spec, folder, project.is_some()),
         };
         Self {
             channels: spec.channels.clone(),
@@ -159,8 +166,9 @@ impl ProvenanceCollector {
         }
 
         let project_store = store.clone().for_project(&project_prefix);
-        let source =
-            source.map(|it| source_provenance(project_store, it, context.folders.root()).boxed());
+        let source = source.map(|it| {
+            source_provenance(project_store, it, context.folders.root(), run_as.clone()).boxed()
+        });
         let environment_future = setup_file
             .map(|file| environment_provenance(run_as.store(&store), file, process_exited));
         let environment_future =
@@ -211,21 +219,45 @@ impl ProvenanceTask {
 
 /// Returns the source digest, plus the git state and a code snapshot for a command that runs in
 /// place.
-async fn source_provenance(store: Store, source: CodeSource, worker_dir: PathBuf) -> Provenance {
+async fn source_provenance(
+    store: Store,
+    source: CodeSource,
+    worker_dir: PathBuf,
+    run_as: FileIdentity,
+) -> Provenance {
     let (git, code) = match source {
         CodeSource::Uploaded(id) => {
             let tree = ok_or_warn(FileTree::load_source(&store, &id).await);
             let source_digest = tree.as_ref().map(FileTree::content_digest);
             return Provenance { source_digest, ..Provenance::default() };
         }
-        CodeSource::InPlace(folder, referenced_files) => {
+        CodeSource::InPlace { folder, referenced_files, binary } => {
+            // The user chooses these paths, so they are read with the user's permissions.
+            let find_binary = async move {
+                let path = binary.as_ref().and_then(LocalBinary::find_submitted_build);
+                (path, binary.as_ref().is_some_and(LocalBinary::is_rebuilt))
+            };
+            let (binary_path, is_rebuilt) = run_as.run(find_binary).await;
+            if binary_path.is_none() && is_rebuilt {
+                // The snapshot of an earlier start has the right binary, and must stay.
+                return Provenance::default();
+            }
+
+            let store = run_as.store(&store);
             let root = folder.clone();
             let snapshot = run_off_runtime(move || async move {
-                let tree = code::list_code_files(&root, &referenced_files, worker_dir)?;
+                let mut tree = code::list_code_files(&root, &referenced_files, worker_dir);
+                if let Some(path) = binary_path {
+                    ok_or_warn(
+                        add_binary_to_code(&store, &path, tree.get_or_insert_default()).await,
+                    )?;
+                }
+
+                let tree = tree?;
                 let id = ok_or_warn(save_source(&store, &root, tree, |_| (), &mut |_| ()).await)?;
                 Some((ok_or_warn(FileTree::load_source(&store, &id).await)?.content_digest(), id))
             });
-            tokio::join!(store::git_state(&folder), snapshot)
+            tokio::join!(store::git_state(&folder), run_as.run(snapshot))
         }
     };
 

@@ -34,6 +34,7 @@ use crate::error::WorkerError;
 use crate::host::diagnostics::HostInspector;
 use crate::host::store_check::StoreCheck;
 use crate::offload::OffloadHost;
+use crate::snapshots::Snapshots;
 use crate::tasks::ledger::{Ledger, encode_frame};
 use crate::tasks::run_folder::{RunFolders, clean_up_deleted, upload_queued};
 use crate::tasks::warm::ForkServers;
@@ -79,6 +80,7 @@ struct LeaderConnection {
 
 /// The settings of a session.
 pub(crate) struct SessionOptions {
+    pub(crate) snapshots: Arc<Snapshots>,
     /// The first message of each connection. The current tasks are added when it is sent.
     pub(crate) hello: WorkerHello,
     pub(crate) credentials: WorkerCredentials,
@@ -282,8 +284,10 @@ impl Session {
         let _upload_task = AbortOnDropHandle::new(tokio::spawn(upload_loop));
 
         let fork_servers = Arc::clone(&self.fork_servers);
+        let snapshots = Arc::clone(&self.options.snapshots);
         let cleanup_loop = clean_up_deleted(folders, channel, token, move |command| {
-            fork_servers.stop_server(command)
+            fork_servers.stop_server(command);
+            snapshots.release(command);
         });
         let _cleanup_task = AbortOnDropHandle::new(tokio::spawn(cleanup_loop));
         let _announce_task = self.announce_ready(leader, address.clone());
@@ -385,6 +389,7 @@ impl Session {
             return match decode(&frame)? {
                 CoordinatorMessage::Welcome { node, heartbeat } => {
                     info!(%node, %address, "connected to the leader");
+                    self.ledger.set_leader_level(frame.level);
                     self.ledger.set_leader_reads_merged_logs(frame.reads_merged_logs);
                     let heartbeat = heartbeat.0.max(MIN_HEARTBEAT);
                     Ok(LeaderConnection { leader: node, channel, inbound, heartbeat })

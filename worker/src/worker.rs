@@ -11,15 +11,17 @@ use std::time::Duration;
 use api::config::ClusterConfig;
 use api::protocol::data_plane::DataPlane;
 use api::protocol::members::AddressBook;
-use api::protocol::session::{CoordinatorMessage, LeaveScope, WorkerHello};
+use api::protocol::session::{Assignment, CoordinatorMessage, LeaveScope, WorkerHello};
 use api::protocol::tenant::IsolationSupport;
 use api::random::random_u64;
 use api::resources::HostResources;
+use api::units::ByteSize;
 use api::{Address, Name, Secret};
 use store::Store;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
 use tracing::{error, info, warn};
 
 use crate::credentials::WorkerCredentials;
@@ -39,6 +41,7 @@ use crate::output::flight::DiagnosticsWriter;
 use crate::output::spool::Spooler;
 use crate::prometheus::WorkerMetrics;
 use crate::session::{Session, SessionOptions};
+use crate::snapshots::Snapshots;
 use crate::stores::TaskStores;
 use crate::tasks::agent::TaskManager;
 use crate::tasks::app::ClusterAccess;
@@ -179,8 +182,13 @@ impl Worker {
             ..detected_resources
         };
 
-        let session_config =
-            session_options(&options, resources.clone(), fences.isolation.clone())?;
+        let (snapshots, _snapshot_server) = start_snapshots(config, resources.memory).await;
+        let session_config = session_options(
+            &options,
+            resources.clone(),
+            fences.isolation.clone(),
+            Arc::clone(&snapshots),
+        )?;
         let (tested_by_health_checks, tested_on_first_use) = match options.is_temporary {
             true => (HostResources::default(), resources.clone()),
             false => (resources.clone(), HostResources::default()),
@@ -214,6 +222,7 @@ impl Worker {
             tracking_secret: mlflow_proxy.secret.clone(),
             watched_tasks: mlflow_proxy.watched_tasks.clone(),
             fork_servers: Arc::clone(&fork_servers),
+            snapshots: Arc::clone(&snapshots),
             spawner: Spawner::start().map_err(thread_error)?,
             ledger: ledger.clone(),
             spooler,
@@ -254,6 +263,7 @@ impl Worker {
 
         let worker = RunningWorker {
             task_manager,
+            snapshots,
             inbox,
             ledger,
             archive: archiver,
@@ -287,10 +297,31 @@ async fn open_control_groups(folder: &WorkerFolder) -> Result<ControlGroups, Wor
     result.map_err(|error| WorkerError::Bug(error.to_string()))
 }
 
+/// Opens the port for snapshots. A failure is not fatal, because programs then save to the store.
+async fn start_snapshots(
+    config: &ClusterConfig,
+    host_memory: ByteSize,
+) -> (Arc<Snapshots>, Option<AbortOnDropHandle<()>>) {
+    let memory = config.worker.snapshot_memory.unwrap_or(ByteSize(host_memory.0 / 4));
+    if memory.0 == 0 {
+        return (Arc::default(), None);
+    }
+
+    let port = config.worker.snapshot_port;
+    match Snapshots::start(&DataPlane::from_config(config), port, memory).await {
+        Ok((snapshots, server)) => (snapshots, Some(server)),
+        Err(error) => {
+            warn!(port, %error, "cannot open worker.snapshot_port, so no checkpoints are kept in memory");
+            (Arc::default(), None)
+        }
+    }
+}
+
 fn session_options(
     options: &WorkerOptions,
     resources: HostResources,
     isolation: IsolationSupport,
+    snapshots: Arc<Snapshots>,
 ) -> Result<SessionOptions, WorkerError> {
     let incarnation = random_u64().map_err(|error| WorkerError::Bug(error.to_string()))?;
     let host = fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
@@ -308,6 +339,7 @@ fn session_options(
         accepts_task_secrets: true,
         has_rank_sockets: true,
         level: api::spec::command::CommandSpec::LEVEL,
+        snapshot_address: snapshots.address,
         isolation,
         uploading_tasks: Vec::new(),
         incarnation,
@@ -323,12 +355,20 @@ fn session_options(
         options.token.clone(),
     );
     let credentials = WorkerCredentials::new(options.token.clone(), &options.config);
-    Ok(SessionOptions { hello, credentials, coordinators, host, tls: options.config.tls.clone() })
+    Ok(SessionOptions {
+        snapshots,
+        hello,
+        credentials,
+        coordinators,
+        host,
+        tls: options.config.tls.clone(),
+    })
 }
 
 /// The state of the worker's main loop.
 struct RunningWorker {
     task_manager: TaskManager,
+    snapshots: Arc<Snapshots>,
     inbox: mpsc::Receiver<CoordinatorMessage>,
     ledger: Arc<Ledger>,
     archive: OutputArchiver,
@@ -462,6 +502,13 @@ impl RunningWorker {
     }
 
     fn handle_order(&mut self, order: CoordinatorMessage) {
+        if let CoordinatorMessage::Start { task, assignment, secrets: Some(secrets), .. } = &order
+            && let Assignment::Command(command) = &**assignment
+            && let Some(peers) = &command.snapshots
+        {
+            self.snapshots.register(&task.workload, peers, &secrets.snapshots);
+        }
+
         match order {
             // The worker is already shutting down, which takes precedence over draining.
             CoordinatorMessage::Drain { .. } | CoordinatorMessage::Undrain

@@ -43,6 +43,14 @@ pub struct WorkerSection {
     /// Whether ranks on one host exchange data through shared memory instead of TCP. Must be the
     /// same on all workers.
     pub shared_memory: bool,
+    /// Port on data_address at which workers exchange in-memory checkpoints. Default: any free
+    /// port.
+    #[serde(skip_serializing_if = "crate::is_default")]
+    pub snapshot_port: u16,
+    /// Memory for in-memory checkpoints, or "0B" for none and no port. Default: a quarter of the
+    /// memory.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub snapshot_memory: Option<ByteSize>,
     /// Size of the logs that are kept on disk per task. Older lines are deleted, and the log says
     /// so.
     pub log_bytes: ByteSize,
@@ -150,6 +158,8 @@ impl Default for WorkerSection {
             plaintext_data: false,
             data_streams: 1,
             shared_memory: true,
+            snapshot_port: 0,
+            snapshot_memory: None,
             log_bytes: ByteSize(16 << 20),
             stop_timeout: TimeSpan::seconds(60),
             stopped_rank_timeout: TimeSpan::seconds(2),

@@ -237,7 +237,7 @@ fn read_orders(socket: UnixStream, control: &ControlSocket, sender: &Sender<Rank
 fn handle_order(order: RankOrder, control: &ControlSocket, sender: &Sender<RankOrder>) {
     let shared = &control.shared;
     match order {
-        RankOrder::Stop { reason, with_model } => {
+        RankOrder::Stop { reason, with_model, .. } => {
             tracing::info!(%reason, "asked to stop");
             shared.model_requested.store(with_model, Ordering::Relaxed);
             shared.stop_requested.store(true, Ordering::Release);

@@ -194,6 +194,9 @@ pub struct WorkerHello {
     /// that the worker can read.
     #[serde(default)]
     pub level: u32,
+    /// The address at which the worker exchanges in-memory checkpoints with other workers, if any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub snapshot_address: Option<SocketAddr>,
     /// Which projects the worker can serve under strict isolation (`cluster roles on --strict`).
     #[serde(default)]
     pub isolation: super::tenant::IsolationSupport,

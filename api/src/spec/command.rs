@@ -40,6 +40,22 @@ pub const PING_VARIABLE: &str = "COHORT_PING_SECONDS";
 pub const COLD_VARIABLE: &str = "COHORT_COLD";
 /// Makes Hugging Face's Trainer and Lightning save and resume automatically. Set by `--recover`.
 pub const RECOVER_VARIABLE: &str = "COHORT_RECOVER";
+/// The seconds without a step after which `--recover` restarts training. Set by `--hang-min`.
+pub const HANG_MIN_VARIABLE: &str = "COHORT_HANG_MIN_SECONDS";
+/// The number of processes in a replica group, which hold one copy of a sharded model between
+/// them. Set by `--group-size`.
+pub const GROUP_SIZE_VARIABLE: &str = "COHORT_GROUP_SIZE";
+/// A process's position in its replica group, which never changes. Set by the leader.
+pub const GROUP_RANK_VARIABLE: &str = "COHORT_GROUP_RANK";
+/// The address at which the first process of a replica group awaits the others. Set by the leader.
+pub const GROUP_ADDRESS_VARIABLE: &str = "COHORT_GROUP_ADDRESS";
+/// Limit on the process counts that a program may report as fitting its batch.
+pub const MAX_FITTING_SIZES: usize = 128;
+/// The folder, in a command's stored code, with the copy of the binary that it was submitted with.
+pub const BINARY_COPY_DIR: &str = ".cohort-bin";
+/// The path of that copy for a command that runs in the user's folder. Part of
+/// [`CommandSpec::shell`].
+pub const BINARY_COPY_VARIABLE: &str = "COHORT_BINARY_COPY";
 /// The path of the socket through which a program talks to its worker.
 pub const RANK_SOCKET_VARIABLE: &str = "COHORT_RANK_SOCKET";
 /// The address, without a port, at which a program acting as a rank listens for its peers.
@@ -212,15 +228,21 @@ pub struct CommandSpec {
 
 impl CommandSpec {
     /// The highest [`Self::level`] that this release knows.
-    pub const LEVEL: u32 = Self::LARGE_MODEL_LEVEL;
+    pub const LEVEL: u32 = Self::SHARDED_RECOVERY_LEVEL;
     /// The level from which workers can stream and shuffle channels.
     pub const STREAMING_LEVEL: u32 = 3;
     /// The level from which workers support sharded models and hierarchical collectives.
     pub const LARGE_MODEL_LEVEL: u32 = 4;
+    /// The level from which workers and leaders support replica groups, standbys, and the reports
+    /// of fitting sizes and hardware errors.
+    pub const SHARDED_RECOVERY_LEVEL: u32 = 5;
 
     /// Returns the protocol level that a worker needs to read this spec. A worker with a lower
     /// level would fail to read the spec and disconnect, so the leader does not send it such tasks.
     pub fn level(&self) -> u32 {
+        if self.group_size() > 1 {
+            return Self::SHARDED_RECOVERY_LEVEL;
+        }
         if !self.streamed_channels.is_empty() || !self.shuffle_seeds.is_empty() {
             return Self::STREAMING_LEVEL;
         }
@@ -339,6 +361,18 @@ impl CommandSpec {
     /// Returns the conditions that workers watch for in the command's metric points.
     pub fn metric_watch(&self) -> MetricWatch {
         MetricWatch { rules: self.rules.clone(), marks: self.milestones.clone() }
+    }
+
+    /// Returns the number of processes that are placed and replaced together, which is 1 without
+    /// replica groups.
+    pub fn group_size(&self) -> u32 {
+        let text = self.environment.get(GROUP_SIZE_VARIABLE);
+        text.and_then(|text| text.parse().ok()).map_or(1, NonZeroU32::get)
+    }
+
+    /// Returns the number of spare processes that the user has asked for.
+    pub fn spares(&self) -> u32 {
+        self.recovery.as_ref().map_or(0, |recovery| recovery.spares)
     }
 
     /// Returns the number of GPUs that each process needs or prefers.
@@ -476,6 +510,29 @@ pub struct CommandAssignment {
     /// command's folders are then already in use.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_joining: bool,
+    /// Whether the task is a standby: a spare of a command that restarts as a whole. It prepares its
+    /// host for a warm start, and never runs the program. `spare` and `is_joining` are set too.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_standby: bool,
+    /// Whether the command has asked for spares, whose hosts need to know what the program imports.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_spares: bool,
+    /// Where the command's in-memory checkpoints are. `None` if the leader runs an earlier release.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub snapshots: Option<SnapshotPeers>,
+}
+
+/// The other workers with which a worker exchanges a command's snapshots (in-memory checkpoints).
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct SnapshotPeers {
+    /// Only snapshots of this epoch are valid. It changes when a user resumes the command, but not
+    /// at a restart or with a new leader.
+    pub epoch: u64,
+    /// The worker that gets a copy of this worker's snapshots, on another host if possible.
+    pub neighbor: Option<SocketAddr>,
+    /// The connected workers that run the command or have run it, and so may hold its snapshots.
+    pub holders: Vec<SocketAddr>,
 }
 
 /// Returns the options on a command line as hyperparameters, such as `epochs` and `lr` for

@@ -22,7 +22,8 @@
 //!   until no transaction is produced.
 //! - The transaction for a client request contains only the requested change and trigger events.
 //! - Metric reports and heartbeats never cause a transaction.
-//! - A generation is placed only when no task of the previous one can still be running.
+//! - A generation is placed only when no task of the previous one can still be running. Tasks on a
+//!   lost worker count as exited; `standby.rs` may conclude that before the lease expires.
 
 mod adoption;
 mod archive;
@@ -57,8 +58,10 @@ mod queue;
 mod reconcile;
 mod regroup;
 mod releases;
+mod replica_groups;
 mod replicas;
 mod reports;
+mod resize;
 mod resource_request;
 mod retain;
 mod rules;
@@ -68,7 +71,10 @@ mod serving_engine;
 mod setup;
 mod shared_folder;
 mod shares;
+mod sizes;
+mod snapshots;
 mod spares;
+mod standby;
 mod starting;
 pub(crate) mod time_limits;
 mod tracking;
@@ -256,7 +262,7 @@ impl Leader {
                 }
             }
             LeaderInput::WorkerDetached { session } => {
-                self.workers.detach(&mut draft, session);
+                self.workers.detach(&mut draft, session, self.now);
                 scope = if self.has_many_workloads() { ChangeScope::Workload } else { scope };
             }
             LeaderInput::Adopted { job, generation, checkpoints } => {

@@ -9,7 +9,7 @@ use api::job::{Determinism, JobSpec};
 use api::protocol::stored::{ADOPTED_FROM_TAG, StoredRun};
 use api::records::{CheckpointRecord, KIND_CHECKPOINT, Phase, Workload};
 use api::spec::WorkloadSpec;
-use api::spec::command::{COLD_VARIABLE, CommandSpec};
+use api::spec::command::{COLD_VARIABLE, CommandSpec, HANG_MIN_VARIABLE};
 use serde_json::{Value, json};
 
 use crate::records::Records;
@@ -46,7 +46,7 @@ const COMMAND_SETTINGS: [&str; 6] = [
 ];
 
 /// Variables that only affect the speed, and may differ on other hosts.
-const SPEED_VARIABLES: [&str; 2] = [COLD_VARIABLE, "OMP_NUM_THREADS"];
+const SPEED_VARIABLES: [&str; 3] = [COLD_VARIABLE, HANG_MIN_VARIABLE, "OMP_NUM_THREADS"];
 
 /// Returns whether the store keeps a description of this workload. Apps, transforms and the
 /// cluster's internal programs have none, because they cannot run without their parent.

@@ -209,6 +209,7 @@ impl SessionWriter {
                     json,
                     examine: probe_key,
                     reads_merged_logs: true,
+                    level: api::spec::command::CommandSpec::LEVEL,
                     ..CoordinatorFrame::default()
                 };
                 if members_changed {

@@ -401,13 +401,18 @@ impl ProgressView {
 
     fn show_step(&mut self, metrics: &StepMetrics) {
         let step = metrics.step.0;
+        // A program that reads a stream of unknown length reports 0.
         let last_step = metrics.last_step.0;
         let loss = metrics.loss.map_or(String::new(), |loss| format!("loss {loss:.4}, "));
         match self {
             Self::Json => {}
             Self::Bar(bar, rate) => {
                 if bar.length().is_none() {
-                    set_template(bar, "{prefix:>9} [{bar:32}] {pos}/{len} {msg} eta {eta}");
+                    let template = match last_step {
+                        0 => "{prefix:>9} step {pos} {msg}",
+                        _ => "{prefix:>9} [{bar:32}] {pos}/{len} {msg} eta {eta}",
+                    };
+                    set_template(bar, template);
                     bar.reset_eta();
                 }
                 bar.set_length(last_step);
@@ -426,7 +431,10 @@ impl ProgressView {
                     0.0 => format!("{:.0} samples/s", metrics.samples_per_second),
                     tokens => format!("{tokens:.0} tokens/s"),
                 };
-                eprintln!("step {step}/{last_step}: {loss}{speed}");
+                match last_step {
+                    0 => eprintln!("step {step}: {loss}{speed}"),
+                    _ => eprintln!("step {step}/{last_step}: {loss}{speed}"),
+                }
             }
         }
     }

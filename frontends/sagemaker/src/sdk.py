@@ -147,6 +147,15 @@ def notice_saves(module):
     __import__("_cohort.warm.progress").warm.progress.watch(module)
 
 
+def stay_on_the_path(module):
+    # SageMaker's toolkit replaces the script's PYTHONPATH with its own `sys.path`.
+    sys.path.insert(0, HERE)
+
+
+def let_jax_exit(module):
+    __import__("_cohort.warm.jax_exit").warm.jax_exit.adapt(module)
+
+
 if IS_OF_WORKER and "COHORT_RANK_SOCKET" in os.environ and os.path.exists(PACKAGE) and sys.version_info >= (3, 10):
     for saver in (
         "torch.serialization",
@@ -156,6 +165,8 @@ if IS_OF_WORKER and "COHORT_RANK_SOCKET" in os.environ and os.path.exists(PACKAG
         "lightning_fabric.utilities.cloud_io",
     ):
         CHANGES[saver] = notice_saves
+    CHANGES["jax._src.distributed"] = let_jax_exit
+    CHANGES["sagemaker_training.environment"] = stay_on_the_path
 
 
 def start_warm(order):

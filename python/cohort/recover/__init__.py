@@ -5,7 +5,7 @@ keeps its imports light. Hooks are installed when a library is imported. They re
 training starts, because the process may have forked since.
 
 `training.py` holds the shared logic. `huggingface.py` and `lightning.py` connect it to each library's training
-loop.
+loop. `script/` keeps the state that neither library saves.
 """
 
 from __future__ import annotations
@@ -120,9 +120,15 @@ def _is_helper_process() -> bool:
 
 
 def _warn_unused() -> None:
+    if any(name.endswith("cohort.torch.accelerate_loop") for name in list(sys.modules)):
+        return
+
     if not _skip_unused_warning:
         settle()
+        advice = "save checkpoints in CLUSTER_CHECKPOINT_DIR, or use cohort.torch"
+        if "accelerate" in sys.modules:
+            advice = "an Accelerate loop resumes if it calls cohort.torch.resume(accelerator, loader) after prepare()"
         tell(
             f"warning: --recover has no effect on `{os.path.basename(sys.argv[0])}`: it does not train with Hugging "
-            "Face's Trainer or Lightning; save checkpoints in CLUSTER_CHECKPOINT_DIR, or use cohort.torch"
+            f"Face's Trainer or Lightning; {advice}"
         )

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Callable
 from typing import TypedDict
 
-from .hooks import exit_with_error, tell
+from . import peers, worker
+from .hooks import exit_with_error, rank, tell
 
 NO_BATCH_SIZE_REASON = "its loader has no batch size"
 
@@ -32,6 +34,25 @@ def _format_valid_world_sizes(global_batch: int, batch: int) -> str:
     return " or ".join(filter(None, [", ".join(valid_sizes[:-1]), *valid_sizes[-1:]]))
 
 
+def report_fitting_sizes(
+    initial_layout: BatchLayout, batch: int | None, is_fixed: bool, fits: Callable[[int, int], bool]
+) -> None:
+    """Tells the leader the process counts that keep the global batch, and that `fits` accepts with their
+    accumulation steps.
+    """
+    initial_size = initial_layout["processes"]
+    sizes = [initial_size]
+    if not is_fixed and batch and initial_layout["batch"]:
+        global_batch = initial_size * initial_layout["batch"] * initial_layout["accumulation"]
+        batches = 0 if global_batch % batch else global_batch // batch
+        divisors = (it for it in range(1, batches + 1) if batches % it == 0)
+        sizes = [it for it in divisors if it == initial_size or fits(it, batches // it)]
+
+    # If this size does not fit, the report must reach the leader before any rank exits.
+    if rank() == 0 or peers.size() not in sizes:
+        worker.report_fitting_sizes(sizes, initial_size)
+
+
 def log_supported_world_sizes(initial_layout: BatchLayout, fixed_size_reason: str | None) -> None:
     """Logs, on the first run, the process counts with which training can resume."""
     # A command that cannot have more than one process lacks this variable.
@@ -49,7 +70,7 @@ def log_supported_world_sizes(initial_layout: BatchLayout, fixed_size_reason: st
         )
         tell(
             f"--recover can keep the global batch of {global_batch} if the number of processes is "
-            f"{_format_valid_world_sizes(global_batch, initial_layout['batch'])}; any other number stops the command"
+            f"{_format_valid_world_sizes(global_batch, initial_layout['batch'])}; the command runs on no other number"
         )
 
 

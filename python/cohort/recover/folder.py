@@ -30,6 +30,8 @@ class Checkpoint(NamedTuple):
     # The path that the library loads.
     path: Path
     position: TrainingPosition
+    # The folder with the script's state, if there is one.
+    directory: Path | None = None
 
 
 def root() -> Path | None:
@@ -59,7 +61,7 @@ def list_file_sizes(directory: Path) -> dict[str, int]:
 class CheckpointFolder:
     """The checkpoints of one call to `train` or `fit`."""
 
-    def __init__(self, root: Path, call: int) -> None:
+    def __init__(self, root: Path, call: int | str) -> None:
         self.path = root / str(call)
 
     def _list_directories(self) -> list[tuple[tuple[int, int], Path]]:
@@ -78,7 +80,9 @@ class CheckpointFolder:
             try:
                 manifest = json.loads((directory / MANIFEST).read_bytes())
                 if manifest["files"].items() <= list_file_sizes(directory).items():
-                    return Checkpoint(directory / manifest["entry"], manifest["position"])
+                    return Checkpoint(
+                        directory / manifest["entry"], manifest["position"], directory
+                    )
             except (OSError, ValueError, KeyError):
                 continue
         return None

@@ -81,3 +81,11 @@ def flush() -> None:
     for stream in (sys.stdout, sys.stderr):
         with suppress(Exception):
             stream.flush()
+
+
+def read_seconds(variable: str) -> float | None:
+    text = os.environ.get(variable)
+    with suppress(ValueError):
+        if text is None or float(text) >= 0:
+            return None if text is None else float(text)
+    exit_with_error(f"{variable} is `{text}`; expected a number of seconds, such as 60")

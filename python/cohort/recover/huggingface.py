@@ -7,40 +7,43 @@ next step and would skip the evaluation and save that were due after the last on
 
 from __future__ import annotations
 
-import copy
 import gc
 import inspect
 import itertools
 import json
-import math
 import os
 import shutil
 import sys
 import time
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack
+from contextlib import AbstractContextManager, ExitStack, nullcontext
+from functools import partial
 from pathlib import Path
 from types import ModuleType
 from typing import Any
 
 import torch
 
-from . import batch, calls, peers, settle, state
+from . import calls, peers, resuming, settle, state
+from . import huggingface_formats as formats
 from .folder import MANIFEST, Checkpoint, TrainingPosition, encode, root
 from .hooks import missing, replace, tell, wrap_function
-from .order import RngStates, find_unreproducible_source, parts, warn_if_order_unverified
-from .training import SnapshotWriter, StepPhase, Training
+from .huggingface_data import SHARDED_STATE, DataSession, OriginalFn
+from .order import parts, warn_if_order_unverified
+from .saving import SnapshotWriter
+from .script.holders import SelectedAttributes, packages_of
+from .script.tracker import StateTracker
+from .training import StepPhase
 
 # This file is added to the checkpoints that the user's script saves.
 POSITION_FILE = "cohort-position.json"
-WEIGHTS_FILE = "pytorch_model.bin"
+# The script's functions among the Trainer's attributes.
+FUNCTION_ATTRIBUTES = ("compute_loss_func", "compute_metrics", "preprocess_logits_for_metrics")
 ACTION_FLAGS = ("should_log", "should_evaluate", "should_save")
 REQUIRED_METHODS = """get_batch_samples get_train_dataloader _get_output_dir _load_from_checkpoint _load_rng_state
     _load_optimizer_and_scheduler _maybe_log_save_evaluate _save_checkpoint"""
 HYPERPARAMETERS = """learning_rate weight_decay adam_beta1 adam_beta2 adam_epsilon max_grad_norm optim
     lr_scheduler_type warmup_steps warmup_ratio label_smoothing_factor"""
-
-OriginalFn = Callable[..., Any]
 
 
 def adapt(module: ModuleType) -> None:
@@ -106,13 +109,12 @@ def _train(train: OriginalFn, trainer: Any, *args: Any, **options: Any) -> Any:
     return output
 
 
-class _HuggingFaceSession(Training):
+class _HuggingFaceSession(DataSession):
     def __init__(self, trainer: Any, train_arguments: dict[str, Any]) -> None:
-        super().__init__()
-        self.trainer = trainer
-        self.args = trainer.args
+        super().__init__(trainer)
         self.train_arguments = train_arguments
-        self.loader: Any = None
+        # This must be known before any method is patched.
+        self.own_format = formats.find_own_format(trainer)
         self.epoch = self.steps_in_epoch = self.first_step = 0
         #: The sum of the losses since the last log.
         self.loss: Any = 0.0
@@ -125,15 +127,18 @@ class _HuggingFaceSession(Training):
         self.is_over = False
         # The batches of a resumed streaming dataset, which replace the loop's iterator.
         self.stream: Iterator[Any] | None = None
-        # The RNG states for the first step after the checkpoint.
-        self.random: RngStates = {}
+        self.reload_weights: Callable[[], None] | None = None
+        self.has_repeated_epoch_begin = False
+        # The callbacks at the start, and the training arguments that one of them might adjust.
+        self.callbacks: list[Any] = []
+        self.setting_names: list[str] = []
 
     def prepare(self) -> Path | None:
         """Installs the hooks and returns the checkpoint to resume from."""
         trainer = self.trainer
         args = self.args
         undo = self.undo
-        model_signature = 0 if self._divided_by() else state.model_signature(trainer.model)
+        model_signature = 0 if self._sharding_feature() else state.model_signature(trainer.model)
         hyperparameters = [str(getattr(args, name, None)) for name in HYPERPARAMETERS.split()]
         defaults = getattr(trainer.optimizer, "defaults", {})
         hyperparameters += [
@@ -158,7 +163,7 @@ class _HuggingFaceSession(Training):
         replace(
             args, "ignore_data_skip", checkpoint.position["shape"]["steps_per_epoch"] is None, undo
         )
-        replace(trainer, "_load_rng_state", lambda path: None, undo)
+        self._choose_loaders(checkpoint)
         wrap_function(trainer, "log", self._log, undo)
         if args.device.type == "cpu" and not gc.get_freeze_count():
             wrap_function(trainer.accelerator, "free_memory", _free_memory_without_gc, undo)
@@ -166,13 +171,36 @@ class _HuggingFaceSession(Training):
             wrap_function(
                 trainer, "_run_epoch", lambda run, *a, **k: self.is_over or run(*a, **k), undo
             )
-        # A plain checkpoint was written by `snapshot` instead of by the Trainer.
-        if checkpoint.position.get("is_plain"):
-            replace(trainer, "_load_from_checkpoint", self._load_weights, undo)
-            replace(trainer, "_load_optimizer_and_scheduler", self._load_optimizer, undo)
 
         self._keep_global_batch()
         return checkpoint.path
+
+    def _choose_loaders(self, checkpoint: Checkpoint) -> None:
+        """Replaces the Trainer's loading, unless the Trainer has written the checkpoint."""
+        trainer = self.trainer
+        undo = self.undo
+        if checkpoint.position.get("is_plain"):
+            replace(trainer, "_load_from_checkpoint", partial(formats.load_weights, trainer), undo)
+            replace(
+                trainer,
+                "_load_optimizer_and_scheduler",
+                partial(formats.load_optimizer, trainer),
+                undo,
+            )
+            self.reload_weights = partial(formats.load_weights, trainer, checkpoint.path)
+        elif checkpoint.position.get("has_shard_files"):
+            replace(trainer, "_load_from_checkpoint", lambda *args: None, undo)
+            replace(
+                trainer, "_load_optimizer_and_scheduler", partial(formats.load_shard, trainer), undo
+            )
+            self.reload_weights = partial(formats.load_shard, trainer, checkpoint.path)
+        elif formats.is_overridden(trainer, "_load_rng_state"):
+            trainer._load_rng_state(str(checkpoint.path))
+
+        replace(trainer, "_load_rng_state", lambda path: None, undo)
+        if checkpoint.position.get("is_plain"):
+            # This option would replace the script's callbacks with new objects. Their state is restored anyway.
+            replace(self.args, "restore_callback_states_from_checkpoint", False, undo)
 
     def requested_checkpoint_path(self) -> Path | None:
         path = self.train_arguments.get("resume_from_checkpoint")
@@ -192,76 +220,23 @@ class _HuggingFaceSession(Training):
             pass
         return None
 
-    def _divided_by(self) -> str | None:
-        # Names the feature that shards the training state across processes, if any.
-        trainer = self.trainer
-        if trainer.is_deepspeed_enabled or trainer.is_fsdp_enabled:
-            return "DeepSpeed" if trainer.is_deepspeed_enabled else "FSDP"
-        if self.args.device.type == "xla":
-            return "XLA"
-        return "a sharded state" if state.is_sharded(trainer.model, [trainer.optimizer]) else None
-
-    def _batch(self) -> int:
-        """Returns the number of samples per process in a forward pass."""
-        is_split = self.args.accelerator_config.split_batches
-        return int(self.trainer._train_batch_size // (peers.size() if is_split else 1))
-
-    def _keep_global_batch(self) -> None:
-        assert self.shape is not None
-        world_size = peers.size()
-        configured_steps = self.args.gradient_accumulation_steps
-        batch_size = self.shape["batch"] if self.args.auto_find_batch_size else self._batch()
-        if self._divided_by() not in (None, "FSDP"):
-            batch.require_same_layout(
-                self.shape, world_size, batch_size, f"it uses {self._divided_by()}"
-            )
-        steps = batch.compute_accumulation_steps(
-            self.shape, world_size, batch_size, configured_steps
-        )
-        replace(self.args, "gradient_accumulation_steps", steps, self.undo)
-
-    def _get_loader(self, original: OriginalFn) -> Any:
-        loader = original()
-        if self.is_running and not self.args.auto_find_batch_size:
-            # The caller is a callback, not the training loop.
-            return loader
-
-        self.loader, world_size = loader, peers.size()
-        accumulation = self.args.gradient_accumulation_steps
-        length = _optional_len(loader)
-        steps = None if length is None else max(math.ceil(length / accumulation), 1)
-        self.order.follow([loader])
-
-        # With dispatched batches, rank 0 reads for all ranks, so the order does not depend on the world size.
-        is_dispatched = any(it.__name__ == "DataLoaderDispatcher" for it in type(loader).__mro__)
-        custom_sampler = None if is_dispatched else find_unreproducible_source([loader])
-        fixed_size_reason = custom_sampler and f"`{custom_sampler}` shards the data"
-        if self._divided_by() not in (None, "FSDP"):
-            fixed_size_reason = f"it uses {self._divided_by()}"
-
-        if not self.resume_position:
-            self.shape = batch.BatchLayout(
-                processes=world_size,
-                batch=self._batch(),
-                accumulation=accumulation,
-                steps_per_epoch=steps,
-            )
-            batch.log_supported_world_sizes(self.shape, fixed_size_reason)
-            return loader
-
-        assert self.shape is not None
-        if fixed_size_reason:
-            batch.require_same_layout(self.shape, world_size, self._batch(), fixed_size_reason)
-        batch.require_same_epoch_length(self.shape, world_size, steps)
-        for part in parts([loader]):
-            if type(part).__name__ == "LengthGroupedSampler":
-                part.batch_size = self.resume_position["group"] or part.batch_size
-        return loader
-
     def _call_event(self, original: OriginalFn, event: str, *args: Any, **options: Any) -> Any:
         if event in ("on_epoch_begin", "on_epoch_end") and self.is_over:
             return self.trainer.control
-        if event == "on_step_end":
+        if event == "on_train_begin":
+            self._on_train_begin(partial(original, event, *args, **options))
+            return self.trainer.control
+        if event == "on_epoch_begin" and self.has_repeated_epoch_begin:
+            self.has_repeated_epoch_begin = False
+            return self.trainer.control
+        if event == "on_epoch_begin" and self.is_behind:
+            self.order.put(self.random)
+
+        if event == "on_step_begin":
+            self.start_batch()
+        elif event in ("on_epoch_end", "on_prediction_step"):
+            self.hangs.set_busy(True)
+        elif event == "on_step_end":
             self.steps_in_epoch += 1
             self.has_duties = True
             self.enter(StepPhase.UPDATED)
@@ -276,10 +251,6 @@ class _HuggingFaceSession(Training):
             self.has_epoch_ended = True
         elif event == "on_save":
             self._add_position()
-        elif event == "on_train_begin":
-            self.trainer.control = control
-            self._on_train_begin()
-            return self.trainer.control
         return control
 
     def _backward(self, backward: OriginalFn, *args: Any, **options: Any) -> Any:
@@ -288,10 +259,51 @@ class _HuggingFaceSession(Training):
         )
         return backward(*args, **options)
 
-    def _on_train_begin(self) -> None:
+    def _roots(self) -> Iterator[tuple[str, Any]]:
+        trainer = self.trainer
+        yield "model", trainer.model
+        yield "trainer", trainer
+        yield "args", SelectedAttributes(self.args, self.setting_names)
+        for name in FUNCTION_ATTRIBUTES:
+            yield name, getattr(trainer, name, None)
+        for callback in self.callbacks:
+            yield type(callback).__name__, callback
+
+    def _track_script(self) -> None:
+        trainer = self.trainer
+        self.callbacks = list(trainer.callback_handler.callbacks)
+        self.setting_names = [name for name, it in vars(self.args).items() if type(it) is float]
+        optimizer = trainer.optimizer
+        saved = {
+            id(it) for it in (optimizer, resuming.unwrap_optimizer(optimizer), trainer.lr_scheduler)
+        }
+        self.script.tracker = StateTracker(
+            self._roots,
+            trainer.model,
+            packages=packages_of([trainer, *self.callbacks]),
+            is_ignored=lambda it: id(it) in saved or self.script.data.covers(it),
+            tracks_frozen_weights=hasattr(trainer.model, "peft_config")
+            and not self._sharding_feature(),
+            tracks_buffers=peers.size() > 1,
+        )
+
+    def _repeating_hooks(self) -> AbstractContextManager[None]:
+        trainer = self.trainer
+        if not self.resume_position or trainer.is_deepspeed_enabled:
+            return nullcontext()
+        return resuming.repeating_hooks(
+            trainer.model, [trainer.optimizer], [trainer.lr_scheduler], self.reload_weights
+        )
+
+    def _on_train_begin(self, run_hooks: Callable[[], Any]) -> None:
         trainer = self.trainer
         position = self.resume_position
-        self.begin(trainer.model, self._divided_by())
+        self._track_script()
+        with self._repeating_hooks():
+            trainer.control = run_hooks()
+        self.finish_start_hooks()
+
+        self.begin(trainer.model, self._sharding_feature() or self.own_format)
         self.first_step = trainer.state.global_step
         if position is None:
             # The script may still resume from one of its own checkpoints.
@@ -307,6 +319,20 @@ class _HuggingFaceSession(Training):
         self.loss = getattr(trainer, "_tr_loss", torch.zeros((), device=self.args.device))
         self.loss += position["loss"]
         self.pending_loss = None if hasattr(trainer, "_tr_loss") else self.loss
+        if best_path := position.get("best"):
+            best_path = self.checkpoints.files.relocate(best_path)
+            trainer.state.best_model_checkpoint = best_path if os.path.isdir(best_path) else None
+
+        if self.steps_in_epoch:
+            # The script may rely on what the epoch's start hooks set up.
+            self.restore_script(is_final=False)
+            with self._repeating_hooks(), ExitStack() as undo:
+                replace(trainer.state, "epoch", float(self.epoch), undo)
+                self._begin_epoch()
+            self.has_repeated_epoch_begin = True
+
+        self.script.data.put(self.script.saved("data"))
+        self.restore_script()
         for callback, (name, values) in zip(
             self._stateful_callbacks(), position["callbacks"], strict=False
         ):
@@ -325,7 +351,14 @@ class _HuggingFaceSession(Training):
         self.is_over = trainer.control.should_training_stop
         self.random = self.order.states()
 
+    def _begin_epoch(self) -> None:
+        trainer = self.trainer
+        trainer.control = trainer.callback_handler.on_epoch_begin(
+            self.args, trainer.state, trainer.control
+        )
+
     def _end_epoch(self) -> None:
+        self.has_repeated_epoch_begin = False
         trainer = self.trainer
         handler = trainer.callback_handler
         trainer.control = handler.on_epoch_end(self.args, trainer.state, trainer.control)
@@ -370,7 +403,13 @@ class _HuggingFaceSession(Training):
         self.loss, control = tr_loss, self.trainer.control
         has_work = any(getattr(control, flag) for flag in ACTION_FLAGS)
         if self.phase == StepPhase.UPDATED:
-            self.mark()
+            ends_epoch = self.shape and self.steps_in_epoch == self.shape["steps_per_epoch"]
+            self.mark(
+                will_evaluate=control.should_evaluate
+                or bool(ends_epoch and self.args.eval_strategy == "epoch")
+            )
+        if control.should_save:
+            self.hangs.set_busy(True)
         log_save_evaluate(tr_loss, *args, **options)
         self.has_duties = False
 
@@ -381,6 +420,7 @@ class _HuggingFaceSession(Training):
             self.mark(is_finished=is_last_epoch or self.trainer.control.should_training_stop)
         elif has_work:
             self.mark()
+            self.hangs.set_busy(False)
 
     def _get_batches(
         self, get_batches: OriginalFn, batches: Iterator[Any], *args: Any, **options: Any
@@ -388,7 +428,8 @@ class _HuggingFaceSession(Training):
         if self.is_over:
             return [], None
         if not self.is_epoch_new:
-            return get_batches(self.stream or batches, *args, **options)
+            with self._recording_fetches():
+                return get_batches(self.stream or batches, *args, **options)
 
         self.is_epoch_new, is_resuming, self.is_behind = False, self.is_behind, False
         batches_to_skip = (
@@ -396,11 +437,10 @@ class _HuggingFaceSession(Training):
         )
         if batches_to_skip:
             warn_if_order_unverified([self.loader], batches_to_skip)
-            self.order.replay(0)
+            self.data_values = self.script.data.capture()
+            self.replay_epoch_start(0)
         else:
-            if is_resuming:
-                self.order.put(self.random)
-            self.order.record(0, is_last=True)
+            self.record_epoch_start(0, is_last=True)
 
         steps = self.shape and self.shape["steps_per_epoch"]
         if is_resuming and steps and self.trainer.state.global_step % steps != self.steps_in_epoch:
@@ -413,14 +453,16 @@ class _HuggingFaceSession(Training):
                 self.loader.set_epoch(self.epoch)
             self.stream = itertools.islice(self.loader, batches_to_skip, None)
 
-        batch_samples = get_batches(self.stream or batches, *args, **options)
-        if batches_to_skip:
+        with self._recording_fetches():
+            batch_samples = get_batches(self.stream or batches, *args, **options)
+        if self.data_values is not None:
             self.order.put(self.random)
+            self.script.data.catch_up(self.data_values)
+            self.data_values = None
             if self.stream and not batch_samples[0]:
                 self._end_epoch()
                 self.is_over = self.trainer.control.should_training_stop
-                self.has_epoch_ended = False
-                self.is_epoch_new = True
+                self._begin_epoch()
                 return self._get_batches(get_batches, batches, *args, **options)
         return batch_samples
 
@@ -438,7 +480,7 @@ class _HuggingFaceSession(Training):
             it for it in self.trainer.callback_handler.callbacks if isinstance(it, exportable_type)
         ]
 
-    def _place(self) -> TrainingPosition:
+    def _build_position(self) -> TrainingPosition:
         trainer, control = self.trainer, self.trainer.control
         grouped_samplers = (
             it for it in parts([self.loader]) if type(it).__name__ == "LengthGroupedSampler"
@@ -453,6 +495,7 @@ class _HuggingFaceSession(Training):
             "should_stop": control.should_training_stop,
             "loss": state.copy_structure(self.loss),
             "logged": [trainer._total_loss_scalar, trainer._globalstep_last_logged],
+            "best": trainer.state.best_model_checkpoint,
             "group": next((it.batch_size for it in grouped_samplers), None),
             "callbacks": [
                 (type(it).__name__, state.copy_structure(it.state().get("attributes", {})))
@@ -462,7 +505,7 @@ class _HuggingFaceSession(Training):
 
     def _add_position(self) -> None:
         """Adds the position to the checkpoint that the script just saved, so it can be resumed exactly."""
-        loop_position = self._place()
+        loop_position = self._build_position()
         folder = Path(
             self.trainer._get_output_dir(trial=None), f"checkpoint-{loop_position['step']}"
         )
@@ -473,64 +516,33 @@ class _HuggingFaceSession(Training):
             files = [name for name in os.listdir(folder) if not name.startswith("rng_state")]
             position = self.position(loop_position)
             (folder / POSITION_FILE).write_text(encode({"files": files, "position": position}))
+            self.has_own_checkpoint = True
+
+    def step(self) -> int:
+        return int(self.trainer.state.global_step)
+
+    def loop_objects(self) -> dict[str, list[Any]]:
+        trainer = self.trainer
+        return {
+            "optimizer": [trainer.optimizer],
+            "lr_scheduler": [trainer.lr_scheduler],
+            "callbacks": list(trainer.callback_handler.callbacks),
+        }
+
+    def named_paths(self) -> list[str]:
+        return [self.trainer.state.best_model_checkpoint or ""]
 
     def snapshot(self) -> tuple[TrainingPosition, SnapshotWriter]:
-        if self.weights is None:
-            return self._place(), self._write_together
-
         trainer = self.trainer
-        weights = self.weights
-        trainer_state = copy.copy(trainer.state)
-        log_count = len(trainer.state.log_history)
-        trainer_state.total_flos += trainer.current_flos * peers.size()
-        settings = state.get_optimizer_settings(trainer.optimizer)
-        schedule = state.copy_structure(trainer.lr_scheduler.state_dict())
-        scaler = getattr(trainer.accelerator, "scaler", None)
-
-        def write(directory: Path | None) -> str:
-            if directory is None:
-                return ""
-            tensors = weights.with_buffers(trainer.model.state_dict())
-            if hasattr(trainer.model, "peft_config"):
-                # Skip frozen weights, because the script reloads the base model itself.
-                named_parameters = trainer.model.named_parameters(remove_duplicate=False)
-                for name in (name for name, it in named_parameters if not it.requires_grad):
-                    tensors.pop(name, None)
-            state.write(tensors, directory / WEIGHTS_FILE)
-
-            optimizer = trainer.optimizer.state_dict()
-            state.set_optimizer_settings(optimizer["param_groups"], settings)
-            state.write(optimizer, directory / "optimizer.pt")
-            state.write(schedule, directory / "scheduler.pt")
-            if scaler is not None:
-                state.write(scaler.state_dict(), directory / "scaler.pt")
-
-            trainer_state.log_history = trainer_state.log_history[:log_count]
-            trainer_state.save_to_json(str(directory / "trainer_state.json"))
-            return "."
-
-        return {**self._place(), "is_plain": True}, write
-
-    def _load_weights(self, path: str, model: Any = None) -> None:
-        """Loads the weights of a snapshot. A subclass's own loader may expect different files."""
-        model = self.trainer.model if model is None else model
-        tensors = state.read(Path(path, WEIGHTS_FILE))
-        model.load_state_dict(tensors, strict=not hasattr(model, "peft_config"))
-
-    def _load_optimizer(self, path: str) -> None:
-        self.trainer.optimizer.load_state_dict(state.read(Path(path, "optimizer.pt")))
-        self.trainer.lr_scheduler.load_state_dict(state.read(Path(path, "scheduler.pt")))
-
-    def _write_together(self, directory: Path | None) -> str:
-        trainer = self.trainer
-        with ExitStack() as undo:
-            replace(trainer, "_get_output_dir", lambda trial: str(directory), undo)
-            replace(self.args, "push_to_hub", False, undo)
-            replace(self.args, "save_only_model", False, undo)
-            # Otherwise the Trainer would record this checkpoint, which is deleted later, as its best.
-            replace(self.args, "save_strategy", "no", undo)
-            trainer._save_checkpoint(trainer.model_wrapped, None)
-        return f"checkpoint-{trainer.state.global_step}"
+        if self.weights:
+            return self._build_position(), formats.snapshot(
+                trainer, self.weights, self.script.tracker.tracked_tensors
+            )
+        if self._sharding_feature() == SHARDED_STATE and not self.own_format:
+            return {**self._build_position(), "has_shard_files": True}, partial(
+                formats.write_shard, trainer
+            )
+        return self._build_position(), partial(formats.write_with_trainer, trainer)
 
 
 def _free_memory_without_gc(free_memory: OriginalFn, *args: Any) -> Any:
@@ -543,10 +555,3 @@ def _free_memory_without_gc(free_memory: OriginalFn, *args: Any) -> Any:
         return free_memory(*args)
     finally:
         gc.unfreeze()
-
-
-def _optional_len(data: Any) -> int | None:
-    try:
-        return len(data)
-    except (TypeError, AttributeError):
-        return None

@@ -14,6 +14,10 @@ from typing import Any
 
 import torch
 
+from . import peers
+from .hooks import tell
+from .script.tensors import TensorWatch, is_readable
+
 # Larger buffers are copied only when their version counter changes. Smaller buffers are always copied, because
 # BatchNorm updates do not increment the counter.
 SMALL_BUFFER_ELEMENTS = 1 << 16
@@ -76,13 +80,15 @@ class WeightTracker:
     """Tracks a model's buffers and a sample of its weights as of the last completed step."""
 
     def __init__(self, model: torch.nn.Module) -> None:
+        self._model = model
+        self._has_warned = False
         trainable_parameters = [it for it in model.parameters() if it.requires_grad and it.numel()]
         # Sample about eight parameters, starting from the last.
         self._sampled_parameters = trainable_parameters[:: -max(1, len(trainable_parameters) // 8)]
         self._buffer_locations = [
             (f"{prefix}.{name}".lstrip("."), module, name)
             for prefix, module in model.named_modules(remove_duplicate=False)
-            for name in module._buffers.keys() - module._non_persistent_buffers_set
+            for name in set(module._buffers.keys()) - module._non_persistent_buffers_set
         ]
         self._buffers: dict[str, Any] = {}
         self._versions: dict[str, tuple[int, int]] = {}
@@ -117,6 +123,25 @@ class WeightTracker:
 
     def have_diverged(self) -> bool:
         return any(bool(sample.isnan().any()) for sample in self._weight_samples)
+
+    def warn_if_ranks_differ(self, skipped: set[int]) -> None:
+        """Names a tensor of the model that is saved for only one rank, but differs. All ranks must call this."""
+        if self._has_warned or peers.size() == 1:
+            return
+
+        named_tensors = [*self._model.named_parameters(), *self._model.named_buffers()]
+        tensors = {
+            name: it for name, it in named_tensors if id(it) not in skipped and is_readable(it)
+        }
+        samples = dict(zip(tensors, TensorWatch(tensors.values()).samples(), strict=True))
+        first_samples = peers.broadcast(samples)
+        name = next((name for name, it in samples.items() if first_samples.get(name) != it), None)
+        if name := next(filter(None, peers.all_gather(name)), None):
+            self._has_warned = True
+            tell(
+                f"warning: --recover: the model's `{name}` differs between the ranks; after a restart, each rank "
+                "has the weights and buffers of the one that saved"
+            )
 
     def with_buffers(self, state: dict[str, Any]) -> dict[str, Any]:
         """Resets the buffers in a `state_dict` to their values before the unfinished step."""

@@ -5,21 +5,50 @@ import sys
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
+    from .accelerate_loop import resume
+    from .checkpointer import Checkpointer
     from .dcp import StorageReader, StorageWriter
+    from .file_stream import FileStream
+    from .lanes import Lane
+    from .notices import exit_if_stopping, is_stopping, should_save
+    from .replicas import init_group
     from .run import Run, device
     from .staging import CheckpointError
     from .step import Step
 
-__all__ = ["CheckpointError", "Run", "Step", "StorageReader", "StorageWriter", "device"]
+__all__ = [
+    "CheckpointError",
+    "Checkpointer",
+    "FileStream",
+    "Lane",
+    "Run",
+    "Step",
+    "StorageReader",
+    "StorageWriter",
+    "device",
+    "exit_if_stopping",
+    "init_group",
+    "is_stopping",
+    "resume",
+    "should_save",
+]
 
 # The exports are imported lazily, because `channel` and `order` must work without PyTorch.
 _MODULES = {
     "CheckpointError": "staging",
+    "Checkpointer": "checkpointer",
+    "FileStream": "file_stream",
+    "Lane": "lanes",
     "Run": "run",
     "Step": "step",
     "StorageReader": "dcp",
     "StorageWriter": "dcp",
     "device": "run",
+    "exit_if_stopping": "notices",
+    "init_group": "replicas",
+    "is_stopping": "notices",
+    "resume": "accelerate_loop",
+    "should_save": "notices",
 }
 
 if not TYPE_CHECKING:

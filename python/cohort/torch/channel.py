@@ -7,8 +7,8 @@ import socket
 SOCKET_VARIABLE = "COHORT_RANK_SOCKET"
 
 
-def connect(hello: str) -> socket.socket | None:
-    """Connects to the worker, or returns None outside a cluster. `hello` is "rank" or "checkpoints"."""
+def connect(hello: str, **fields: object) -> socket.socket | None:
+    """Connects to the worker, or returns None outside a cluster. `hello` says what the connection is for."""
     path = os.environ.get(SOCKET_VARIABLE)
     if not path:
         return None
@@ -22,7 +22,7 @@ def connect(hello: str) -> socket.socket | None:
             connection.connect(f"/proc/self/fd/{folder_fd}/{name}")
         finally:
             os.close(folder_fd)
-        connection.sendall(json.dumps({"hello": hello}).encode() + b"\n")
+        connection.sendall(json.dumps({"hello": hello, **fields}).encode() + b"\n")
     except OSError as error:
         connection.close()
         raise ConnectionError(

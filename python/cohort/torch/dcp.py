@@ -1,4 +1,4 @@
-"""Storage for `torch.distributed.checkpoint`: the cluster's store, or a folder outside a cluster."""
+"""Storage for `torch.distributed.checkpoint`: the cluster's store and the workers' memory, or a folder outside a cluster."""
 
 import collections
 import dataclasses
@@ -9,7 +9,7 @@ import re
 import secrets
 import sys
 import threading
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from types import TracebackType
 from typing import Any, NamedTuple
@@ -20,7 +20,8 @@ from torch.distributed.checkpoint.metadata import MetadataIndex
 from torch.distributed.checkpoint.planner import LoadItemType
 from torch.distributed.checkpoint.storage import WriteResult
 
-from . import channel
+from . import channel, notices
+from .snapshots import Snapshot, SnapshotSaver, StoredSlice, find_snapshot
 from .staging import list_checkpoints, prune_checkpoints
 from .transfer import (
     CheckpointClient,
@@ -31,6 +32,7 @@ from .transfer import (
     check_tensor,
     tensor_to_bytes,
 )
+from .unused_parameters import CheckpointEntries, clear_parameter_state, missing_state_message
 
 __all__ = ["StorageReader", "StorageWriter"]
 
@@ -44,6 +46,7 @@ MODEL_MISMATCH_MESSAGES = {
         "`{2}` has the shape {0} in the checkpoint and {1} in the script"
     ),
 }
+MISSING_OPTIMIZER_STATE = r"Missing key in checkpoint state_dict: (.*optim.*\.state\..*)\."
 
 _save_lock = threading.Lock()
 # Counts save attempts per (writer, step), because the state may differ between attempts.
@@ -71,6 +74,30 @@ def _writer_id(pid: int) -> str:
     return secrets.token_hex(8)
 
 
+@functools.cache
+def _snapshot_saver(pid: int) -> SnapshotSaver:
+    return SnapshotSaver()
+
+
+def snapshot_saver() -> SnapshotSaver:
+    """Returns the saver that all writers of this process share."""
+    return _snapshot_saver(os.getpid())
+
+
+@functools.cache
+def _initial_snapshot(pid: int) -> Snapshot | None:
+    """Returns the snapshot from which this process starts. The ranks agree on it only once."""
+    worker = _worker_connection(pid)
+    return find_snapshot(worker) if worker else None
+
+
+def can_upload_now() -> bool:
+    """Returns whether a save to the store could start without waiting for an earlier one."""
+    with _save_lock:
+        worker = _worker_connection(os.getpid())
+        return worker is None or worker.has_free_buffer()
+
+
 def _summarize_error(error: BaseException) -> str | None:
     """Returns a one-line message for a known user error, or None.
 
@@ -82,6 +109,8 @@ def _summarize_error(error: BaseException) -> str | None:
     for cause, _ in error.failures.values() if isinstance(error, dcp.CheckpointException) else ():
         if isinstance(cause, CheckpointError):
             return str(cause)
+        if match := re.fullmatch(MISSING_OPTIMIZER_STATE, str(cause)):
+            return missing_state_message(match[1])
         for pattern, template in MODEL_MISMATCH_MESSAGES.items():
             if match := re.fullmatch(pattern, str(cause)):
                 return (
@@ -145,6 +174,9 @@ class StorageWriter(dcp.StorageWriter):  # type: ignore[misc, unused-ignore]
     In a cluster, each rank copies its shard to shared memory, and its worker uploads it. With
     `wait`, `dcp.save` returns only when the checkpoint is in the store. `metrics` are for
     `--keep-best`. Outside a cluster, it writes PyTorch's own files below `folder`.
+
+    With `upload=False`, the checkpoint stays in the workers' memory, unless `should_save` has reported a notice. All
+    ranks must then create the writer together, and they skip the save if the previous one is still being copied.
     """
 
     def __init__(
@@ -154,14 +186,26 @@ class StorageWriter(dcp.StorageWriter):  # type: ignore[misc, unused-ignore]
         *,
         metrics: Mapping[str, float] | None = None,
         wait: bool = False,
+        upload: bool = True,
     ) -> None:
         _install_excepthook()
         check_step(step)
+        if wait and not upload:
+            raise CheckpointError("wait=True waits for the upload, but upload=False; remove one")
 
         self.step = step
         self._folder = Path(folder).absolute()
         self._metrics = {name: float(value) for name, value in (metrics or {}).items()}
-        self._wait = wait
+        self._wait = wait or notices.is_stopping()
+        self.to_store = upload or notices.is_stopping()
+        # A script that only uploads uses none of the workers' memory.
+        self.to_memory = snapshot_saver().is_used
+        if not upload:
+            [is_copying] = notices.vote(snapshot_saver().is_busy)
+            self.to_memory = not is_copying
+
+        # After a save in a cluster, a plan that `write_data` accepts for later steps of the same tensors.
+        self.reusable_plan: dcp.SavePlan | None = None
         self._files = None
         if not os.environ.get(channel.SOCKET_VARIABLE):
             self._files = dcp.FileSystemWriter(self._folder / f"step-{step:012}")
@@ -198,8 +242,11 @@ class StorageWriter(dcp.StorageWriter):  # type: ignore[misc, unused-ignore]
             attempt = 0
             results = self._files.write_data(plan, planner).wait()
         else:
-            attempt = self._send_shard_to_worker(plan, planner)
+            # Autograd would slow down the access to each DTensor's shard.
+            with torch.no_grad():
+                attempt = self._send_shard_to_worker(plan, planner)
             results = []
+            self.reusable_plan = plan
         # Pass the step to `finish` as an extra first result. The plan cannot carry it, because a planner may reuse
         # the plan of an earlier step.
         return _completed_future(
@@ -207,14 +254,15 @@ class StorageWriter(dcp.StorageWriter):  # type: ignore[misc, unused-ignore]
         )
 
     def _send_shard_to_worker(self, plan: dcp.SavePlan, planner: dcp.SavePlanner) -> int:
-        """Hands this rank's shard to its worker for upload. Returns the attempt number for this step."""
+        """Hands this rank's shard to its worker. Returns the attempt number for this step."""
         shard, shards, writer = plan.storage_data
         _attempts[writer, self.step] += 1
         attempt = _attempts[writer, self.step]
 
         pieces = []
         tensors = []
-        for item in plan.items:
+        # Pickled values come last, so that a change in their sizes moves no tensor in the buffer.
+        for item in sorted(plan.items, key=lambda item: item.tensor_data is None):
             name = item.index.fqn
             data = planner.resolve_data(item)
             tensor_metadata = item.tensor_data
@@ -232,6 +280,19 @@ class StorageWriter(dcp.StorageWriter):  # type: ignore[misc, unused-ignore]
             tensors.append(data)
 
         with _save_lock:
+            # After a notice, all the remaining time belongs to the upload.
+            if self.to_memory and not notices.is_stopping():
+                snapshot_saver().save(
+                    pieces,
+                    tensors,
+                    step=self.step,
+                    writer=int(writer, 16) ^ attempt,
+                    index=shard,
+                    shard_count=shards,
+                )
+            if not self.to_store:
+                return attempt
+
             worker = _worker_connection(os.getpid())
             assert worker is not None
             # No rank may skip its shard, so this waits for a free buffer.
@@ -269,7 +330,8 @@ class StorageReader(dcp.StorageReader):  # type: ignore[misc, unused-ignore]
     """Loads the latest checkpoint on any number of ranks: `dcp.load(state, storage_reader=reader)`.
 
     `step` is the checkpoint's step, or None if there is no checkpoint. Outside a cluster, this reads the files that
-    `StorageWriter` wrote under `folder`.
+    `StorageWriter` wrote under `folder`. `source` is "memory", "store", "folder" or None. If the script saves to memory,
+    all ranks must create their first reader together.
     """
 
     def __init__(self, folder: str | os.PathLike[str] = "checkpoints") -> None:
@@ -280,12 +342,24 @@ class StorageReader(dcp.StorageReader):  # type: ignore[misc, unused-ignore]
         self._files = None
 
         self._worker = CheckpointClient.connect()
-        if self._worker:
+        # This process's own saves replace the snapshot from which it has started.
+        self._snapshot = _initial_snapshot(os.getpid()) if self._worker and not _attempts else None
+        if self._snapshot:
+            self.step = self._snapshot.id.step
+        elif self._worker:
             self.step, pieces = self._worker.open() or (None, [])
             self._pieces = {piece.name: piece for piece in pieces}
         elif checkpoints := _complete_checkpoints(Path(folder)):
             self.step, path = checkpoints[-1]
             self._files = dcp.FileSystemReader(path)
+
+    @property
+    def source(self) -> str | None:
+        if self.step is None:
+            return None
+        if self._snapshot:
+            return "memory"
+        return "folder" if self._files else "store"
 
     def reset(self, checkpoint_id: str | os.PathLike[str] | None = None) -> None:
         _reject_checkpoint_id(checkpoint_id)
@@ -298,20 +372,28 @@ class StorageReader(dcp.StorageReader):  # type: ignore[misc, unused-ignore]
         if self.step is None:
             raise CheckpointError("there is no checkpoint; load only if `reader.step` is not None")
         if self._files:
-            return self._files.read_metadata()
+            metadata = self._files.read_metadata()
+            metadata.state_dict_metadata = CheckpointEntries(metadata.state_dict_metadata)
+            return metadata
 
-        entries: dict[str, dcp.TensorStorageMetadata | dcp.BytesStorageMetadata] = {}
-        for name, piece in self._pieces.items():
+        # A tensor in the store is a single chunk: the worker can read any slice, however it was sharded.
+        pieces = list(self._pieces.values())
+        if self._snapshot:
+            pieces = [stored.piece for stored in self._snapshot.slices]
+
+        entries: dict[str, Any] = {}
+        for name, dtype, shape, offset, length in pieces:
             if name.startswith(BYTES):
                 entries[name.removeprefix(BYTES)] = dcp.BytesStorageMetadata()
                 continue
 
-            # Declare a single chunk: the worker can read any slice, however the tensor was sharded.
-            size = torch.Size(piece.shape)
-            chunk = dcp.ChunkStorageMetadata(torch.Size(piece.offset), size)
-            properties = dcp.metadata.TensorProperties(dtype=piece.dtype)
-            entries[name] = dcp.TensorStorageMetadata(properties, size, [chunk])
-        return dcp.Metadata(entries)
+            if name not in entries:
+                properties = dcp.metadata.TensorProperties(dtype=dtype)
+                entries[name] = dcp.TensorStorageMetadata(properties, torch.Size(shape), [])
+            if all(length):
+                chunk = dcp.ChunkStorageMetadata(torch.Size(offset), torch.Size(length))
+                entries[name].chunks.append(chunk)
+        return dcp.Metadata(CheckpointEntries(entries))
 
     def set_up_storage_reader(
         self, metadata: dcp.Metadata, is_coordinator: bool, *args: Any, **kwargs: Any
@@ -344,12 +426,36 @@ class StorageReader(dcp.StorageReader):  # type: ignore[misc, unused-ignore]
     def read_data(
         self, plan: dcp.LoadPlan, planner: dcp.LoadPlanner
     ) -> "torch.futures.Future[None]":
-        if self._files:
-            return self._files.read_data(plan, planner)
+        saved_names = set(self._metadata.state_dict_metadata)
+        items = []
+        for item in plan.items:
+            if item.storage_index.fqn in saved_names:
+                items.append(item)
+            else:
+                clear_parameter_state(planner, item.dest_index.fqn)
 
+        if self._files:
+            return self._files.read_data(dataclasses.replace(plan, items=items), planner)
+
+        snapshot = self._snapshot
+        for item, tensor in (
+            _read_snapshot(snapshot, items) if snapshot else self._read_store(items)
+        ):
+            if item.type == LoadItemType.BYTE_IO:
+                planner.load_bytes(item, io.BytesIO(tensor_to_bytes(tensor)))
+            else:
+                target = planner.resolve_tensor(item).detach()
+                target.copy_(tensor)
+                planner.commit_tensor(item, target)
+
+        if snapshot:
+            snapshot_saver().replicate(snapshot.own_shards)
+        return _completed_future(None)
+
+    def _read_store(self, items: list[dcp.ReadItem]) -> Iterator[tuple[dcp.ReadItem, torch.Tensor]]:
         assert self._worker is not None
         pieces = []
-        for item in plan.items:
+        for item in items:
             if item.type == LoadItemType.BYTE_IO:
                 pieces.append(self._pieces[BYTES + item.storage_index.fqn])
             else:
@@ -357,12 +463,29 @@ class StorageReader(dcp.StorageReader):  # type: ignore[misc, unused-ignore]
                 length = tuple(item.lengths)
                 full_tensor = self._pieces[item.storage_index.fqn]
                 pieces.append(full_tensor._replace(offset=offset, length=length))
+        return zip(items, self._worker.read(pieces), strict=True)
 
-        for item, tensor in zip(plan.items, self._worker.read(pieces), strict=True):
+
+def _read_snapshot(
+    snapshot: Snapshot, items: list[dcp.ReadItem]
+) -> Iterator[tuple[dcp.ReadItem, torch.Tensor]]:
+    # An empty slice may have the same offset as another one.
+    largest_last = sorted(snapshot.slices, key=lambda stored: stored.piece.size)
+    slices = {(stored.piece.name, stored.piece.offset): stored for stored in largest_last}
+
+    items_by_slice: dict[StoredSlice, list[dcp.ReadItem]] = {}
+    for item in items:
+        index = item.storage_index
+        if item.type == LoadItemType.BYTE_IO:
+            stored = slices[BYTES + index.fqn, (0,)]
+        else:
+            stored = slices[index.fqn, tuple(index.offset or ())]
+        items_by_slice.setdefault(stored, []).append(item)
+
+    for stored, tensor in snapshot.read(list(items_by_slice)):
+        for item in items_by_slice[stored]:
             if item.type == LoadItemType.BYTE_IO:
-                planner.load_bytes(item, io.BytesIO(tensor_to_bytes(tensor)))
+                yield item, tensor
             else:
-                target = planner.resolve_tensor(item).detach()
-                target.copy_(tensor)
-                planner.commit_tensor(item, target)
-        return _completed_future(None)
+                extents = zip(item.storage_offsets, item.lengths, strict=True)
+                yield item, tensor[tuple(slice(start, start + size) for start, size in extents)]

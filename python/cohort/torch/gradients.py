@@ -10,6 +10,7 @@ from typing import Any
 
 import torch
 
+from .dtensors import local_shard, sharded_like
 from .errors import raise_usage_error
 from .group import Group
 
@@ -45,8 +46,11 @@ class GradientBucket:
 
 
 class Gradients:
-    def __init__(self, model: torch.nn.Module, parameters: Sequence[torch.Tensor]) -> None:
+    def __init__(
+        self, model: torch.nn.Module, parameters: Sequence[torch.Tensor], shard_count: int = 1
+    ) -> None:
         self._parameters = parameters
+        self._shard_count = shard_count
         embedding_types = (torch.nn.Embedding, torch.nn.EmbeddingBag)
         self._sparse_parameters = {
             module.weight
@@ -61,6 +65,9 @@ class Gradients:
         # Set while the microbatches are computed.
         self._group: Group | None = None
         self._weight = 0.0
+        # The weight of a microbatch of the usual size.
+        self._usual_weight = 1.0
+        self._is_reweighed = self._has_backward_started = False
         self._is_last_microbatch = False
         self._can_overlap = True
         self._sent_count = 0
@@ -78,14 +85,7 @@ class Gradients:
         # The backward pass usually reaches the last parameters first.
         for index in reversed(trainable):
             parameter = self._parameters[index]
-            self._hooks.append(
-                parameter.register_hook(functools.partial(self._before_accumulate, index))
-            )
-            self._hooks.append(
-                parameter.register_post_accumulate_grad_hook(
-                    functools.partial(self._after_accumulate, index)
-                )
-            )
+            self._register_hooks(index)
 
             if parameter not in self._sparse_parameters:
                 key = (parameter.dtype, parameter.device)
@@ -94,13 +94,22 @@ class Gradients:
                     members = {}
                     size = 0
                     groups.append(members)
-                members[index] = parameter
-                open_buckets[key] = members, size + parameter.numel() * parameter.element_size()
+                members[index] = local_shard(parameter)
+                # Count an average shard, so that all ranks have the same buckets.
+                shard_bytes = parameter.numel() * parameter.element_size() // self._shard_count
+                open_buckets[key] = members, size + shard_bytes
 
         self._buckets = [GradientBucket(members) for members in groups]
         self._bucket_by_index = {
             index: bucket for bucket in self._buckets for index in bucket.views
         }
+
+    def _register_hooks(self, index: int) -> None:
+        parameter = self._parameters[index]
+        before = functools.partial(self._before_accumulate, index)
+        after = functools.partial(self._after_accumulate, index)
+        self._hooks.append(parameter.register_hook(before))
+        self._hooks.append(parameter.register_post_accumulate_grad_hook(after))
 
     def prepare(self) -> None:
         """Rebuilds the buckets if parameters were frozen or unfrozen."""
@@ -110,13 +119,14 @@ class Gradients:
         if trainable != self._trainable:
             self._build_buckets(trainable)
 
-    def begin(self, group: Group) -> None:
+    def begin(self, group: Group, microbatch_count: int) -> None:
         if any(parameter.grad is not None for parameter in self._parameters):
             raise_usage_error(
                 "backward() was called before the loop over step.batches; call it inside that loop"
             )
 
         self.prepare()
+        self._usual_weight = 1 / microbatch_count
         self._group, self._sent_count, self._filled_indices, self._unbucketed = group, 0, set(), {}
         for bucket in self._buckets:
             bucket.pending_indices, bucket.is_sent, bucket.version = (
@@ -129,6 +139,23 @@ class Gradients:
         """Starts a microbatch whose share of the global batch is `weight`."""
         self._weight = weight
         self._is_last_microbatch = is_last
+        self._is_reweighed = self._has_backward_started = False
+
+    def reweigh_microbatch(self, weight: float) -> None:
+        if self._has_backward_started:
+            raise_usage_error("step.weigh() was called after backward(); call it before")
+        self._weight = weight
+        self._is_reweighed = True
+
+    def end_microbatch(self) -> None:
+        """Checks that the microbatch's gradients have arrived. Only sharded gradients can be late."""
+
+    def _note_gradient(self, gradient: torch.Tensor) -> None:
+        self._has_backward_started = True
+        if self._is_reweighed and gradient.dtype == torch.float16:
+            raise_usage_error(
+                "step.weigh() could overflow gradients in float16; use bfloat16, or float32 weights with autocast"
+            )
 
     def _before_accumulate(self, index: int, gradient: torch.Tensor) -> None:
         if self._group is not None:
@@ -140,27 +167,35 @@ class Gradients:
         if self._group is None or parameter.grad is None:
             return
 
-        gradient = parameter.grad.detach()
+        parameter.grad = self._accumulate(self._group, index, parameter.grad.detach(), self._weight)
+
+    def _accumulate(
+        self, group: Group, index: int, gradient: torch.Tensor, weight: float
+    ) -> torch.Tensor | None:
+        """Adds a weighted gradient to this rank's sum. Returns that sum if it is in a bucket."""
+        self._note_gradient(gradient)
+        if weight == 0:
+            # The mean over no tokens is NaN, which a multiplication would keep.
+            gradient = torch.zeros_like(gradient)
+
         bucket = self._bucket_by_index.get(index)
         if bucket is None or bucket.is_sent or gradient.is_sparse:
-            weighted = gradient * self._weight
+            weighted = gradient * weight
             previous = self._unbucketed.get(index)
             self._unbucketed[index] = (
                 weighted if previous is None else add_gradients(previous, weighted)
             )
-            parameter.grad = None
             # Stop overlapping if a microbatch has several backward passes, or everything would be sent twice.
             self._can_overlap &= bucket is None or not bucket.is_sent
-            return
+            return None
 
         view = bucket.views[index]
         is_untouched = bucket.flat._version == bucket.version
         if index in self._filled_indices:
-            view.add_(gradient, alpha=self._weight)
+            view.add_(gradient, alpha=weight)
         else:
-            torch.mul(gradient, self._weight, out=view)
+            torch.mul(gradient, weight, out=view)
             self._filled_indices.add(index)
-        parameter.grad = view
         if is_untouched:
             bucket.version = bucket.flat._version
 
@@ -171,7 +206,11 @@ class Gradients:
                 self._sent_count < len(self._buckets)
                 and not self._buckets[self._sent_count].pending_indices
             ):
-                self._send(self._group)
+                self._send(group)
+        return view
+
+    def _start_sum(self, group: Group, tensor: torch.Tensor) -> None:
+        group.start_all_reduce(tensor)
 
     def _send(self, group: Group) -> None:
         bucket = self._buckets[self._sent_count]
@@ -181,7 +220,7 @@ class Gradients:
 
         bucket.is_sent = True
         self._sent_count += 1
-        group.start_all_reduce(bucket.flat)
+        self._start_sum(group, bucket.flat)
         if is_untouched:
             bucket.version = bucket.flat._version
 
@@ -207,8 +246,10 @@ class Gradients:
             ],
         }
 
-    def finish(self, group: Group, rank_summaries: list[dict[str, Any]]) -> bool:
-        """Waits for the all-reduces and assigns the gradients. Returns False if no rank produced any gradient."""
+    def finish(self, group: Group, rank_summaries: list[dict[str, Any]], scale: float) -> bool:
+        """Waits for the all-reduces, and assigns the gradients multiplied by `scale`. Returns False if no rank
+        produced any gradient.
+        """
         unused = set.intersection(*(set(rank["unused"]) for rank in rank_summaries))
         # The number of sparse dimensions of each unbucketed gradient, or 0 if it is dense on any rank.
         sparse_dims: dict[int, int] = {}
@@ -233,15 +274,17 @@ class Gradients:
             if index in sums:
                 unbucketed = sums[index].to(parameter.device)
                 if gradient is None and not unbucketed.is_sparse:
-                    gradient = torch.zeros_like(parameter)
+                    gradient = torch.zeros_like(local_shard(parameter))
                 gradient = unbucketed.coalesce() if gradient is None else gradient.add_(unbucketed)
-            parameter.grad = gradient
+            if gradient is not None and scale != 1:
+                gradient.mul_(scale)
+            parameter.grad = None if gradient is None else sharded_like(parameter, gradient)
 
         self._unbucketed = {}
         return bool(sums) or len(unused) < len(self._bucket_by_index)
 
     def _local_contribution(self, index: int, sparse_dimensions: int) -> torch.Tensor:
-        parameter = self._parameters[index]
+        parameter = local_shard(self._parameters[index])
         gradient = self._unbucketed.get(index)
         if not sparse_dimensions:
             return (
@@ -256,6 +299,19 @@ class Gradients:
             )
         # NCCL cannot sum sparse tensors.
         return gradient.coalesce().cpu()
+
+    def clip(self, limit: float) -> float:
+        """Clips like `clip_grad_norm_`, but supports sparse gradients. Returns the norm before clipping."""
+        norm = self._norm()
+        if norm + 1e-6 > limit and (values := self._local_values()):
+            torch._foreach_mul_(values, limit / (norm + 1e-6))
+        return norm
+
+    def _norm(self) -> float:
+        return total_norm(self._local_values())
+
+    def _local_values(self) -> list[torch.Tensor]:
+        return [stored_values(p.grad) for p in self._parameters if p.grad is not None]
 
     def clear(self) -> None:
         for parameter in self._parameters:
@@ -291,22 +347,19 @@ def probe(optimizers: Sequence[torch.optim.Optimizer]) -> float:
     groups = (group for optimizer in optimizers for group in optimizer.param_groups)
     gradients = [p.grad for group in groups for p in group["params"] if p.grad is not None]
     for gradient in sorted(gradients, key=torch.Tensor.numel):
-        values = gradient._values() if gradient.is_sparse else gradient
+        values = stored_values(gradient)
         if values.numel() and (largest := float(values.detach().abs().max())):
             return largest
     return 0.0
 
 
-def clip(parameters: Sequence[torch.Tensor], limit: float) -> float:
-    """Clips like `clip_grad_norm_`, but supports sparse gradients. Returns the norm before clipping."""
-    gradients = [
-        p.grad._values() if p.grad.is_sparse else p.grad for p in parameters if p.grad is not None
-    ]
-    if not gradients:
+def stored_values(gradient: torch.Tensor) -> torch.Tensor:
+    return gradient._values() if gradient.is_sparse else local_shard(gradient)
+
+
+def total_norm(tensors: list[torch.Tensor]) -> float:
+    if not tensors:
         return 0.0
 
-    norms = [norm.to(gradients[0].device, torch.float64) for norm in torch._foreach_norm(gradients)]
-    total_norm = float(torch.linalg.vector_norm(torch.stack(norms)))
-    if total_norm + 1e-6 > limit:
-        torch._foreach_mul_(gradients, limit / (total_norm + 1e-6))
-    return total_norm
+    norms = [norm.to(tensors[0].device, torch.float64) for norm in torch._foreach_norm(tensors)]
+    return float(torch.linalg.vector_norm(torch.stack(norms)))

@@ -19,8 +19,8 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from . import sockets
-from .errors import Interrupted
+from . import nccl, sockets
+from .errors import Interrupted, raise_usage_error
 from .flight import FlightRecorder
 from .link import Address, RankAssignment
 from .tree import as_bytes, dtype_name
@@ -31,6 +31,8 @@ CONNECT_TIMEOUT_SECONDS = {"cpu": 60, "cuda": 600}
 CLUSTER_TIMEOUT = timedelta(days=7)
 LAUNCHER_TIMEOUT = timedelta(minutes=30)
 MESSAGE_BYTES = 512
+# Names the network interface for Gloo, which carries the state to a new rank, in place of the worker's address.
+INTERFACE_VARIABLE = "COHORT_STATE_IFNAME"
 # A new listener is found by comparing open sockets before and after, so only one thread may open one at a time.
 _listener_lock = threading.Lock()
 
@@ -46,19 +48,60 @@ def summarize_error(error: Exception) -> str:
     return line.partition(". This is typically")[0] or type(error).__name__
 
 
-class Group:
-    """An abortable process group. Every blocking method raises `Interrupted` once the group is broken."""
+def local_device() -> torch.device:
+    if not torch.cuda.is_available():
+        return torch.device("cpu")
+    # Read from a copy, because in some processes the worker hides this variable from `os.environ.get`.
+    local_rank = int(os.environ.copy().get("LOCAL_RANK") or 0)
+    return torch.device("cuda", local_rank % torch.cuda.device_count())
 
-    def __init__(self, place: RankAssignment, device: torch.device) -> None:
+
+def open_store(address: Address, listener: socket.socket | None, timeout: timedelta) -> dist.Store:
+    """Connects to the TCPStore at `address`, which this process serves if it has the `listener`."""
+    options: dict[str, Any] = {}
+    if listener is not None:
+        options.update(is_master=True, master_listen_fd=os.dup(listener.fileno()))
+    if release() < (2, 10):
+        # Before PyTorch 2.10, the libuv server rejects an already open socket.
+        options["use_libuv"] = False
+    return dist.TCPStore(*address, timeout=timeout, wait_for_workers=False, **options)
+
+
+def _chosen_interface() -> str | None:
+    interface = os.environ.get(INTERFACE_VARIABLE)
+    if not interface:
+        return None
+
+    names = [name for _, name in socket.if_nameindex()]
+    if interface not in names:
+        raise_usage_error(
+            f"{INTERFACE_VARIABLE} is `{interface}`; expected one of this host's interfaces: {', '.join(names)}"
+        )
+    return interface
+
+
+class Group:
+    """An abortable process group. Every blocking method raises `Interrupted` once the group is broken.
+
+    Each `shard_count` consecutive ranks form a replica group. A rank's peers hold the same shard of the model.
+    """
+
+    def __init__(self, place: RankAssignment, device: torch.device, shard_count: int = 1) -> None:
         self.place = place
         self.rank = place.rank
         self.size = place.world_size
         self.device = device
+        self.shard_count = shard_count
+        self.replica, self.shard = divmod(self.rank, shard_count)
+        self.peers = range(self.shard, self.size, shard_count)
+        self._interface = _chosen_interface()
         self.flight = FlightRecorder(place.generation, place.rank, place.world_size)
         # The reason why the group is unusable, or None while it is healthy.
         self.broken: str | None = None
         self._store: Any = None
         self._gloo: Any = None
+        # These two connect only the peers.
+        self._peer_gloo: Any = None
         self._nccl: Any = None
         self._listeners: set[Address] = set()
         # The collectives in flight, and whether any of them uses NCCL.
@@ -75,22 +118,11 @@ class Group:
         """Connects the ranks in a cluster. Rank 0 serves a new TCPStore on `listener`."""
 
         def connect() -> None:
-            host, port = addresses[0]
-            store_options: dict[str, Any] = (
-                {"is_master": True, "master_listen_fd": os.dup(listener.fileno())}
-                if self.rank == 0
-                else {}
-            )
-            if release() < (2, 10):
-                # Before PyTorch 2.10, the libuv server rejects an already open socket.
-                store_options["use_libuv"] = False
             timeout = timedelta(seconds=CONNECT_TIMEOUT_SECONDS[self.device.type])
-            self._store = dist.TCPStore(
-                host, port, timeout=timeout, wait_for_workers=False, **store_options
-            )
+            self._store = open_store(addresses[0], listener if self.rank == 0 else None, timeout)
 
-            # Otherwise NCCL's watchdog kills this process when a peer dies, losing the training state.
-            os.environ["TORCH_NCCL_ASYNC_ERROR_HANDLING"] = "0"
+            if nccl.is_used_on(self.device):
+                nccl.configure_for_recovery()
             prefix = hashlib.sha256(f"store {self.place.secret}".encode()).hexdigest()
             self._create_backends(
                 dist.PrefixStore(prefix, self._store), listener.getsockname()[0], CLUSTER_TIMEOUT
@@ -114,18 +146,19 @@ class Group:
         if self.size > 1:
             self._call(connect)
 
+    def connect_by_store(self, store: dist.Store, host: str | None) -> None:
+        self._call(lambda: self._create_backends(store, host, CLUSTER_TIMEOUT))
+
     def _create_backends(self, store: dist.Store, host: str | None, timeout: timedelta) -> None:
         gloo: Any = dist.ProcessGroupGloo
         options = gloo._Options()
-        interface = os.environ.get("GLOO_SOCKET_IFNAME", "").partition(",")[0]
+        interface = self._interface or os.environ.get("GLOO_SOCKET_IFNAME", "").partition(",")[0]
         with _listener_lock:
             previous_listeners = sockets.listening_addresses()
-            if host or interface:
-                device = (
-                    gloo.create_device(hostname=host)
-                    if host
-                    else gloo.create_device(interface=interface)
-                )
+            if host and not self._interface:
+                device = gloo.create_device(hostname=host)
+            elif interface:
+                device = gloo.create_device(interface=interface)
             else:
                 device = gloo.create_default_device()
             new_listeners = sockets.listening_addresses() - previous_listeners
@@ -139,11 +172,17 @@ class Group:
             }
 
         self._gloo = gloo(dist.PrefixStore("gloo", store), self.rank, self.size, options)
-        if self.device.type == "cuda":
-            options = dist.ProcessGroupNCCL.Options()
-            options._timeout = timeout
-            self._nccl = dist.ProcessGroupNCCL(
-                dist.PrefixStore("nccl", store), self.rank, self.size, options
+        if len(self.peers) == 1:
+            return
+
+        self._peer_gloo = self._gloo
+        if self.shard_count > 1:
+            store = dist.PrefixStore(f"shard-{self.shard}", store)
+            self._peer_gloo = gloo(store, self.replica, len(self.peers), options)
+
+        if nccl.is_used_on(self.device):
+            self._nccl = nccl.create_backend(
+                dist.PrefixStore("nccl", store), self.replica, len(self.peers), timeout
             )
             # NCCL connects in its first call, which blocks.
             if self.broken is None:
@@ -162,7 +201,8 @@ class Group:
         if self._nccl is not None and self.broken is None:
             self._nccl.shutdown()
         # Drop the backends on this thread, because their destructors wait for pending calls.
-        self._pending_work, self._gloo, self._nccl, self._store = [], None, None, None
+        self._pending_work = []
+        self._gloo = self._peer_gloo = self._nccl = self._store = None
 
     def _call(self, call: Callable[[], object], timeout_seconds: float | None = None) -> None:
         self.check()
@@ -198,34 +238,46 @@ class Group:
         self._calls.put(None)
         self._thread.join(timeout_seconds)
 
-    def _start(self, operation: str, tensor: torch.Tensor, launch: Callable[[Any], Any]) -> None:
+    def _start(
+        self, operation: str, tensor: torch.Tensor, backend: Any, launch: Callable[[], Any]
+    ) -> None:
         self.check()
         try:
-            work = launch(self._nccl if tensor.is_cuda else self._gloo)
-        except RuntimeError:
+            work = launch()
+        except RuntimeError as error:
+            # NCCL may report a lost peer here, before the leader does.
+            if "ncclRemoteError" in str(error) or "communicator was aborted" in str(error):
+                self.abort(summarize_error(error))
             self.check()
             raise
 
         self._pending_work.append(work)
-        self._has_gpu_work |= tensor.is_cuda
-        count = 0 if tensor.is_sparse else tensor.numel()
+        self._has_gpu_work |= backend is self._nccl
+        # The leader expects equal counts on all ranks, but shards differ in size.
+        count = 0 if tensor.is_sparse or self.shard_count > 1 else tensor.numel()
         self.flight.started(
             operation, dtype_name(tensor.dtype), count, count * tensor.element_size(), work
         )
 
-    def start_all_reduce(self, tensor: torch.Tensor) -> None:
-        """Starts an in-place sum over all ranks. A sparse tensor must be on the CPU."""
-        if self.size > 1:
-            real = torch.view_as_real(tensor) if tensor.is_complex() else tensor
-            self._start("all-reduce", real, lambda backend: backend.allreduce([real]))
+    def _peer_backend(self, tensor: torch.Tensor) -> Any:
+        uses_nccl = nccl.is_used_on(tensor.device) and not tensor.is_sparse
+        return self._nccl if uses_nccl else self._peer_gloo
 
-    def start_broadcast(self, tensor: torch.Tensor) -> None:
-        """Starts broadcasting rank 0's contiguous tensor to the other ranks."""
+    def start_all_reduce(self, tensor: torch.Tensor) -> None:
+        """Starts an in-place sum over the peers. A sparse tensor must be on the CPU."""
+        if len(self.peers) > 1:
+            real = torch.view_as_real(tensor) if tensor.is_complex() else tensor
+            backend = self._peer_backend(real)
+            self._start("all-reduce", real, backend, lambda: backend.allreduce([real]))
+
+    def start_broadcast(self, tensor: torch.Tensor, root: int) -> None:
+        """Starts broadcasting the contiguous tensor of rank `root` to all other ranks."""
         if self.size > 1:
             data = as_bytes(tensor)
             options = dist.BroadcastOptions()
-            options.rootRank = 0
-            self._start("broadcast", data, lambda backend: backend.broadcast([data], options))
+            options.rootRank = root
+            backend = self._peer_backend(data) if self.shard_count == 1 else self._gloo
+            self._start("broadcast", data, backend, lambda: backend.broadcast([data], options))
 
     def wait(self) -> None:
         """Waits for all collectives in flight."""
@@ -269,7 +321,10 @@ class Group:
             torch.frombuffer(it, dtype=torch.uint8) for it in (bytearray(data), *rows)
         ]
         self._start(
-            "all-gather", local_tensor, lambda backend: backend.allgather([tensors], [local_tensor])
+            "all-gather",
+            local_tensor,
+            self._gloo,
+            lambda: self._gloo.allgather([tensors], [local_tensor]),
         )
         self.wait()
         return rows

@@ -71,6 +71,7 @@ class WorkerLink:
         self._writing = threading.Lock()
         self._received = b""
         self._process = os.getpid()
+        self._warnings: set[str] = set()
 
         self._socket: socket.socket | None = channel.connect("rank")
         if self._socket is None:
@@ -114,6 +115,12 @@ class WorkerLink:
         with self._writing, contextlib.suppress(OSError):
             self._socket.sendall(line.encode() + b"\n", socket.MSG_NOSIGNAL)
 
+    def warn_once(self, text: str) -> None:
+        if text not in self._warnings:
+            self._warnings.add(text)
+            print(f"warning: {text}", flush=True)
+            self.report("warning", text=text)
+
     def wait_for_assignment(
         self, generation: int, seconds: float | None = None
     ) -> RankAssignment | None:
@@ -123,6 +130,12 @@ class WorkerLink:
                 lambda: self.place and self.place.generation > generation, seconds
             )
             return self.place if is_assigned else None
+
+    def stops_before_regroup(self, place: RankAssignment) -> bool:
+        """Waits for the order that ends a pause. Returns whether it is a stop."""
+        with self._changed:
+            self._changed.wait_for(lambda: self.stop or self.place != place)
+            return self.place == place
 
     def peers(self, place: RankAssignment) -> list[Address] | None:
         """Waits for the addresses of all ranks. Returns None if a later generation starts first."""

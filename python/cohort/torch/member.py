@@ -10,9 +10,11 @@ from collections.abc import Callable
 
 import torch
 
+from . import sockets
 from .errors import Interrupted
 from .group import Group
 from .link import Address, RankAssignment, WorkerLink
+from .replicas import ReplicaGroup
 
 # Scripts report this constant in place of a numeric fingerprint (the host properties that affect exact results).
 FINGERPRINT = "program"
@@ -26,9 +28,14 @@ _run_counter = itertools.count()
 
 class GroupMember:
     def __init__(
-        self, link: WorkerLink, device: torch.device, on_regroup: Callable[[], None]
+        self,
+        link: WorkerLink,
+        replica: ReplicaGroup,
+        device: torch.device,
+        on_regroup: Callable[[], None],
     ) -> None:
         self.link = link
+        self._replica = replica
         self._device = device
         self._on_regroup = on_regroup
         self.group: Group | None = None
@@ -45,6 +52,11 @@ class GroupMember:
                 0, int(os.environ.get("RANK") or 0) if world_size > 1 else 0, world_size
             )
         link.on_regroup = self._abort
+        replica.on_member_lost = self._report_lost_member
+
+    def _report_lost_member(self, reason: str) -> None:
+        if self.group is not None:
+            self.broken(self.group, Interrupted(reason), step=None)
 
     def _abort(self, reason: str) -> None:
         group = self.group
@@ -59,23 +71,17 @@ class GroupMember:
         if link.has_worker:
             if link.place is None:
                 link.report("ready", fingerprint=FINGERPRINT)
-            self.place = (
-                link.wait_for_assignment(self.group.place.generation if self.group else -1)
-                or self.place
-            )
+            self.place = self._wait_for_next_place()
             self.leave()
 
-        self.group = Group(self.place, self._device)
+        self.group = Group(self.place, self._device, self._replica.size)
         link.generation, link.flight = self.place.generation, self.group.flight
 
         if link.has_worker:
             # A regroup order may have arrived before there was a group to abort.
             self._abort("")
             host = self._host or "127.0.0.1"
-            family = socket.AF_INET6 if ":" in host else socket.AF_INET
-            self._listener = socket.create_server(
-                (host, 0), family=family, backlog=socket.SOMAXCONN
-            )
+            self._listener = sockets.listen((host, 0))
             address = f"[{host}]" if ":" in host else host
             link.report(
                 "listening",
@@ -83,6 +89,16 @@ class GroupMember:
                 fingerprint=FINGERPRINT,
             )
         return self.group
+
+    def _wait_for_next_place(self) -> RankAssignment:
+        """Waits until all members of the replica group know of the same new generation."""
+        outdated_generation = self.group.place.generation if self.group else -1
+        while True:
+            place = self.link.wait_for_assignment(outdated_generation) or self.place
+            generations = self._replica.exchange("generation", place.generation)
+            if min(generations) == max(generations):
+                return place
+            outdated_generation = max(generations) - 1
 
     def connect(self, group: Group) -> None:
         if self._listener is None:
@@ -123,5 +139,9 @@ class GroupMember:
             # A thread that is still in PyTorch when Python exits aborts the process.
             self.group.close(CLOSE_TIMEOUT_SECONDS if is_last else 0)
         if self._listener is not None:
+            if is_last and not self.link.is_released:
+                # The script has failed. If the port closed before the process exits, the other ranks would have it
+                # killed as unreachable, and its error would pass for a loss.
+                self._listener.detach()
             self._listener.close()
         self.group, self._listener, self._addresses = None, None, []

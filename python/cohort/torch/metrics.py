@@ -7,6 +7,7 @@ from typing import Any
 
 import torch
 
+from .dtensors import is_dtensor
 from .errors import raise_usage_error
 from .link import WorkerLink, metric_fields
 
@@ -21,6 +22,8 @@ def number(name: object, value: Any) -> Any:
     if not isinstance(name, str) or not name:
         raise_usage_error(f"a metric is named {name!r}; expected a string")
 
+    if is_dtensor(value):
+        value = value.detach().full_tensor()
     if isinstance(value, torch.Tensor):
         if value.numel() != 1:
             raise_usage_error(
@@ -36,12 +39,17 @@ def number(name: object, value: Any) -> Any:
 
 class MetricAccumulator:
     def __init__(self) -> None:
-        self._values: list[tuple[str, Any, int]] = []
+        self._values: list[tuple[str, Any, float]] = []
 
-    def add(self, values: Mapping[str, Any], weight: int) -> None:
+    def add(self, values: Mapping[str, Any], weight: float) -> None:
         self._values += [
             (name, number(name, value), weight) for name, value in values.items() if weight
         ]
+
+    def move_to(self, other: "MetricAccumulator", weight: float) -> None:
+        """Moves all values to `other`, where they get `weight`."""
+        other._values += [(name, value, weight) for name, value, _ in self._values if weight]
+        self._values = []
 
     def sums(self) -> WeightedSums:
         """Returns the weighted sum and the total weight of each metric."""

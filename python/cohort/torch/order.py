@@ -68,6 +68,32 @@ class Microbatch:
     # The microbatch's index within the step, across all ranks.
     number: int
     samples: list[int]
+    # Padding has no weight. It keeps a rank in step with the other ranks of its FSDP group.
+    is_padding: bool = False
+
+
+@dataclass(frozen=True)
+class DataShare:
+    """A rank's place among those that divide a global batch. Without replica groups, each rank is one replica."""
+
+    replica: int = 0
+    replica_count: int = 1
+    # The rank's place among the members of its group that get different microbatches.
+    data_rank: int = 0
+    data_size: int = 1
+    # False if an earlier tensor-parallel rank has the same microbatches.
+    counts_samples: bool = True
+
+    @property
+    def is_first(self) -> bool:
+        return self.replica == 0 and self.data_rank == 0 and self.counts_samples
+
+    def numbers(self, count: int) -> list[int]:
+        """Returns this rank's microbatches out of `count`. All members of a group get equally many, so the last
+        may be beyond `count`.
+        """
+        rounds = part(-(-count // self.data_size), self.replica_count, self.replica)
+        return [number * self.data_size + self.data_rank for number in rounds]
 
 
 @dataclass(frozen=True)
@@ -97,6 +123,10 @@ class SampleOrder:
         return range(start, min(start + self.global_batch, self.length))
 
     def share(self, step: int, pieces: int, rank: int, ranks: int) -> list[Microbatch]:
+        """Like `microbatches`, for ranks that each hold the whole model."""
+        return self.microbatches(step, pieces, DataShare(rank, ranks))
+
+    def microbatches(self, step: int, pieces: int, share: DataShare) -> list[Microbatch]:
         """Returns one rank's microbatches of a step. A full global batch is split into `pieces` microbatches, and a
         short batch into fewer. Rank 0 gets the first microbatch.
         """
@@ -104,15 +134,10 @@ class SampleOrder:
         count = -(-len(positions) * min(pieces, self.global_batch) // self.global_batch)
 
         microbatches = []
-        for number in part(count, ranks, rank):
-            span = part(len(positions), count, number)
-            microbatches.append(
-                Microbatch(
-                    step,
-                    number,
-                    self._samples_at(self.epoch(step), positions[span.start : span.stop]),
-                )
-            )
+        for number in share.numbers(count):
+            span = part(len(positions), count, number % count)
+            samples = self._samples_at(self.epoch(step), positions[span.start : span.stop])
+            microbatches.append(Microbatch(step, number, samples, is_padding=number >= count))
         return microbatches
 
     def is_complete(self, epoch: int, checksum: Sequence[int]) -> bool:

@@ -8,6 +8,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Generator, Iterator, Mapping
+from pathlib import Path
 from typing import Any
 
 import torch
@@ -15,17 +16,23 @@ import torch
 from . import channel, errors
 from .buffers import BufferSynchronizer
 from .errors import raise_usage_error, require_int
+from .export import write_model
+from .feed import Feed, IndexedFeed
 from .gradients import Gradients
-from .group import release
+from .group import local_device, release
+from .layout import ModelLayout, fsdp_modules, reshard
 from .link import WorkerLink, metric_fields
 from .loader import MicrobatchDataset, MicrobatchLoader
 from .loop import TrainingLoop, check_no_process_group
 from .member import GroupMember
 from .metrics import number
-from .order import SampleOrder
-from .saving import CheckpointSaver
+from .order import DataShare, SampleOrder
+from .replica_gradients import ReplicaGradients
+from .replicas import ReplicaGroup, find_group
+from .saving import CheckpointSaver, one_line_checkpoint_errors
 from .state import TrainingState
 from .step import Step, StepContext
+from .streams import StreamFeed, is_stream
 
 # Used to reject a second `Run` in a cluster. A workload has only one series of checkpoints, and a process has only
 # one rank connection to its worker.
@@ -36,11 +43,7 @@ MIN_TORCH_VERSIONS = {"cpu": (2, 4), "cuda": (2, 7)}
 
 def device() -> torch.device:
     """Returns this process's GPU, or the CPU if there is none."""
-    if not torch.cuda.is_available():
-        return torch.device("cpu")
-    # Read from a copy, because in some processes the worker hides this variable from `os.environ.get`.
-    local_rank = int(os.environ.copy().get("LOCAL_RANK") or 0)
-    return torch.device("cuda", local_rank % torch.cuda.device_count())
+    return local_device()
 
 
 class Run:
@@ -49,7 +52,7 @@ class Run:
     `optimizer` and `scheduler` are each one object or a list; `Step.update` steps them. `state` names extra objects
     that must survive a failure: dicts, lists, tensors, and anything with `state_dict` and `load_state_dict`. A
     checkpoint is saved every `checkpoint_steps` steps and every `checkpoint_seconds` seconds, to the cluster's
-    store, or to `folder` outside a cluster.
+    store, or to `folder` outside a cluster. With `group_size`, the model is sharded over the mesh of `init_group`.
     """
 
     device: torch.device
@@ -68,6 +71,7 @@ class Run:
         checkpoint_steps: int | None = None,
         checkpoint_seconds: float | None = 60.0,
         folder: str | os.PathLike[str] | None = None,
+        group_size: int | None = None,
     ) -> None:
         if _links:
             raise_usage_error(
@@ -78,10 +82,18 @@ class Run:
         if os.environ.get(channel.SOCKET_VARIABLE):
             _links.append(link)
         errors.fatal_error_listeners[:] = [self._report_failure]
-        self._has_failed = False
+        self._has_failed = self._has_saved_model = False
 
-        self._state = TrainingState(model, optimizer, scheduler, scaler, state or {})
-        check_no_process_group()
+        replica = find_group(group_size)
+        self._replica = replica or ReplicaGroup()
+        if isinstance(model, torch.nn.Module):
+            reshard(fsdp_modules(model))
+
+        self._state = TrainingState(
+            model, optimizer, scheduler, scaler, state or {}, is_sharded=replica is not None
+        )
+        self._layout = ModelLayout(self._state, replica) if replica else None
+        check_no_process_group(self._state)
         self._seed = require_int("seed", seed, least=0)
         self.device = resolve_device(device, self._state.parameters[0].device)
 
@@ -92,10 +104,12 @@ class Run:
                 f"checkpoint_seconds is {checkpoint_seconds!r}; expected a positive number or None"
             )
 
-        self._saver = CheckpointSaver(self._state, folder, checkpoint_steps, checkpoint_seconds)
+        self._saver = CheckpointSaver(
+            self._state, self._replica, folder, checkpoint_steps, checkpoint_seconds
+        )
         self._loop: TrainingLoop | None = None
         self._alarms: list[Any] = []
-        self._member = GroupMember(link, self.device, self._install_interrupt_hook)
+        self._member = GroupMember(link, self._replica, self.device, self._install_interrupt_hook)
 
     @property
     def rank(self) -> int:
@@ -103,6 +117,11 @@ class Run:
         first step.
         """
         return self._member.place.rank
+
+    @property
+    def group(self) -> int:
+        """The number of this process's replica group, which can change between steps. Rank 0 is in group 0."""
+        return self.rank // self._replica.size
 
     @property
     def world_size(self) -> int:
@@ -126,64 +145,96 @@ class Run:
         workers: int = 0,
         shuffle: bool = True,
         drop_last: bool = False,
+        batched: bool | None = None,
     ) -> Iterator[Step]:
         """Yields the remaining steps, until `epochs` or `steps` is reached, whichever comes first.
 
         `dataset` needs `__len__` and `__getitem__`. An integer n stands for range(n), so the batches are tensors of
         indices. A microbatch has at most `microbatch` samples. `workers` is the number of prefetching processes.
+
+        `dataset` may also be a stream: an iterable that all ranks read, or a function that returns the iterable of
+        a `Lane`. `batched` says whether it yields whole microbatches, as a data loader does.
         """
         if self._loop is not None:
             raise_usage_error(
                 "run.steps() was called twice; use one loop with epochs=, and step.ends_epoch for the end of an epoch"
             )
 
-        order = SampleOrder(
-            dataset_length(dataset),
-            require_int("global_batch", global_batch),
-            self._seed,
-            bool(shuffle),
-            bool(drop_last),
-        )
-        if order.steps_per_epoch == 0:
-            raise_usage_error(
-                f"drop_last leaves none of the {order.length} samples for a global batch of {global_batch}; use a smaller batch"
-            )
-
-        step_limits = [] if steps is None else [require_int("steps", steps)]
-        step_limits += (
-            [] if epochs is None else [require_int("epochs", epochs) * order.steps_per_epoch]
-        )
-        if not step_limits:
+        global_batch = require_int("global_batch", global_batch)
+        microbatch = None if microbatch is None else require_int("microbatch", microbatch)
+        workers = require_int("workers", workers, least=0)
+        steps = None if steps is None else require_int("steps", steps)
+        epochs = None if epochs is None else require_int("epochs", epochs)
+        if steps is None and epochs is None:
             raise_usage_error("run.steps() has no stopping condition; pass epochs= or steps=")
 
-        microbatch = None if microbatch is None else require_int("microbatch", microbatch)
-        self._saver.settings = {
-            "the length of the data": order.length,
-            "global_batch": order.global_batch,
-            "seed": order.seed,
-            "shuffle": order.shuffle,
-            "drop_last": order.drop_last,
-            "microbatch": microbatch or "not set",
-            "the last step": min(step_limits),
-        }
+        feed: Feed
+        if is_stream(dataset):
+            if workers or drop_last:
+                raise_usage_error(
+                    "workers= and drop_last= do not apply to a stream; set them on a loader that reads it"
+                )
+            feed = StreamFeed(
+                dataset,
+                global_batch=global_batch,
+                microbatch=microbatch,
+                epochs=epochs,
+                steps=steps,
+                batched=batched,
+                collate_fn=collate_fn,
+                seed=self._seed,
+                device=self.device,
+                link=self._link,
+            )
+            self._state.record_inputs(None)
+        else:
+            if batched:
+                raise_usage_error("batched= applies only to a stream; remove it")
+            length = dataset_length(dataset)
+            order = SampleOrder(length, global_batch, self._seed, bool(shuffle), bool(drop_last))
+            reader = MicrobatchDataset(dataset, collate_fn, self._seed)
+            loader = MicrobatchLoader(reader, workers, self.device)
+            feed = IndexedFeed(order, loader, microbatch, epochs, steps)
+            self._state.record_inputs(dataset)
 
-        state = self._state
-        loader = MicrobatchLoader(
-            MicrobatchDataset(dataset, collate_fn, self._seed),
-            require_int("workers", workers, least=0),
-            self.device,
-        )
-        context = StepContext(
-            state,
-            order,
-            min(step_limits),
-            loader,
-            Gradients(state.model, state.parameters),
-            BufferSynchronizer(state.model),
-            self._link,
-        )
-        self._loop = TrainingLoop(context, self._member, self._saver, microbatch)
+        self._saver.settings = feed.settings
+        context = self._create_context(feed)
+        self._loop = TrainingLoop(context, self._member, self._saver)
         return self._steps(self._loop, context)
+
+    def _create_context(self, feed: Feed) -> StepContext:
+        state = self._state
+        layout = self._layout
+        if layout is None:
+            share = DataShare()
+            gradients = Gradients(state.model, state.parameters)
+        else:
+            share = DataShare(
+                data_rank=layout.data_rank,
+                data_size=layout.data_size,
+                counts_samples=layout.counts_samples,
+            )
+            gradients = ReplicaGradients(state.model, state.parameters, layout, self._replica)
+
+        buffers = BufferSynchronizer(state.model)
+        return StepContext(
+            state, self._seed, feed, share, self._replica, gradients, buffers, self._link
+        )
+
+    def save_model(self, folder: str | os.PathLike[str] | None = None) -> None:
+        """Writes the whole model to `model.safetensors` in `folder`, which defaults to the command's model folder.
+
+        Call it on every rank. Rank 0 writes, and gathers a sharded model one tensor at a time.
+        """
+        folder = folder or os.environ.get("CLUSTER_MODEL_DIR") or "."
+        self._has_saved_model = True
+        if self.group != 0:
+            return
+
+        self._replica.exchange("save_model")
+        with one_line_checkpoint_errors():
+            weights = self._state.model.state_dict()
+            write_model(weights, Path(folder, "model.safetensors"), is_writer=self.rank == 0)
 
     def log(self, values: Mapping[str, Any] | None = None, /, **named: Any) -> None:
         """Records rank 0's metrics, such as validation results, for the last completed step."""
@@ -228,10 +279,15 @@ class Run:
                     "the script has called optimizer.step(), which step.update() already does; remove that call"
                 )
 
+        def require_whole_group(*_: object) -> None:
+            # A member that called the model alone would wait forever in its first collective.
+            if loop.step is not None and loop.step._computing_thread is None:
+                self._replica.exchange("forward")
+
         steps = loop.steps()
         with contextlib.ExitStack() as stack:
             for close in (
-                parts.loader.close,
+                parts.feed.close,
                 parts.gradients.close,
                 self._saver.close,
                 self._remove_interrupt_hooks,
@@ -242,6 +298,9 @@ class Run:
             for optimizer in self._state.optimizers:
                 if hasattr(optimizer, "register_step_pre_hook"):
                     stack.callback(optimizer.register_step_pre_hook(reject_manual_step).remove)
+            if self._replica.size > 1:
+                hook = torch.compiler.disable(require_whole_group)
+                stack.enter_context(self._state.model.register_forward_pre_hook(hook, prepend=True))
             if not self._link.has_worker and self._saver.is_enabled:
                 stack.enter_context(stop_on_sigterm(self._link))
             stack.callback(steps.close)
@@ -253,11 +312,24 @@ class Run:
 
         loop.step = None
         atexit.unregister(self._at_exit)
+        if self._replica.size > 1 and self.rank == 0:
+            atexit.register(self._warn_if_model_is_unsaved)
+
+    def _warn_if_model_is_unsaved(self) -> None:
+        """Catches the habit of saving rank 0's `state_dict`, which succeeds with a sharded model too."""
+        if not self._has_saved_model:
+            print(
+                "warning: the script has not called run.save_model(); torch.save() of a sharded model or its "
+                "state_dict() writes only one rank's shards",
+                flush=True,
+            )
 
     def _install_interrupt_hook(self) -> None:
         """Interrupts the forward pass at its next module. The hook is temporary, because it would slow down every
-        step.
+        step. A sharded model is never interrupted inside a microbatch.
         """
+        if self._state.is_sharded:
+            return
 
         def interrupt(*_: object) -> None:
             step = self._loop.step if self._loop and not torch.compiler.is_compiling() else None
@@ -327,11 +399,9 @@ def dataset_length(dataset: Any) -> int:
         raise_usage_error(
             "run.steps() got a DataLoader; pass its data set, and its options as collate_fn= and workers="
         )
-    if isinstance(dataset, torch.utils.data.IterableDataset) or not all(
-        hasattr(dataset, method) for method in ("__len__", "__getitem__")
-    ):
+    if not all(hasattr(dataset, method) for method in ("__len__", "__getitem__")):
         raise_usage_error(
-            f"the data is a {type(dataset).__name__}; expected a data set with __len__ and __getitem__, or its length"
+            f"the data is a {type(dataset).__name__}; expected a data set with __len__ and __getitem__, its length, or a stream"
         )
     return require_int("the length of the data", len(dataset))
 

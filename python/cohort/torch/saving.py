@@ -1,4 +1,4 @@
-"""Schedules, saves and loads the checkpoints of a `Run`. Rank 0 does the saving."""
+"""Schedules, saves and loads the checkpoints of a `Run`. Rank 0, with its replica group, does the saving."""
 
 import contextlib
 import json
@@ -12,13 +12,23 @@ import torch
 
 from . import channel
 from .errors import UsageError, raise_usage_error
+from .fingerprints import differing_names
+from .replica_checkpoints import ReplicaCheckpoints
+from .replicas import ReplicaGroup
 from .staging import CheckpointError, Checkpoints
 from .state import PackedState, TrainingState, difference
 
 FORMAT = 1
 MAX_REPORTED_OVERRIDES = 5
 # These settings determine which samples the completed steps used, so they cannot change on resume.
-DATA_ORDER_SETTINGS = ("the length of the data", "global_batch", "seed", "shuffle", "drop_last")
+DATA_ORDER_SETTINGS = (
+    "the stream",
+    "the length of the data",
+    "global_batch",
+    "seed",
+    "shuffle",
+    "drop_last",
+)
 
 
 @contextlib.contextmanager
@@ -37,11 +47,13 @@ class CheckpointSaver:
     def __init__(
         self,
         state: TrainingState,
+        replica: ReplicaGroup,
         folder: str | os.PathLike[str] | None,
         steps: int | None,
         seconds: float | None,
     ) -> None:
         self._state = state
+        self._replica = replica
         self._folder = folder
         self._interval_steps = steps
         self._interval_seconds = seconds
@@ -51,13 +63,20 @@ class CheckpointSaver:
         self.step = 0
         self.time = time.monotonic()
         self._was_save_skipped = self._is_reserved = False
-        self._open_checkpoints: Checkpoints | None = None
+        self._open_checkpoints: Checkpoints | ReplicaCheckpoints | None = None
         # The settings that the loaded checkpoint overrode, as (name, checkpoint value, script value).
         self.overridden_settings: list[tuple[str, str, str]] = []
+        # The data and the non-persistent buffers that were different when the loaded checkpoint was saved.
+        self.changed_inputs: list[str] = []
 
     @property
-    def _checkpoints(self) -> Checkpoints:
-        self._open_checkpoints = self._open_checkpoints or Checkpoints(self._folder)
+    def _checkpoints(self) -> Checkpoints | ReplicaCheckpoints:
+        if self._open_checkpoints is None:
+            self._open_checkpoints = (
+                ReplicaCheckpoints(self._folder, self._replica)
+                if self._state.is_sharded
+                else Checkpoints(self._folder)
+            )
         return self._open_checkpoints
 
     def is_due(self) -> bool:
@@ -91,9 +110,13 @@ class CheckpointSaver:
         metadata = {
             "format": FORMAT,
             "settings": self.settings,
-            "signature": self._state.signature(),
+            "signature": self._state.signature,
             "began with": self._state.settings,
             "trees": packed.trees,
+            "group size": self._replica.size,
+            "shardings": packed.shardings(),
+            "data": self._state.data_fingerprints,
+            "buffers": self._state.buffer_fingerprints,
         }
 
         finite_metrics = {name: value for name, value in metrics.items() if math.isfinite(value)}
@@ -105,11 +128,32 @@ class CheckpointSaver:
     def load(self, device: torch.device) -> bool:
         """Loads the latest checkpoint. Returns False if there is none."""
         with one_line_checkpoint_errors():
-            checkpoint = self._checkpoints.load() if self.is_enabled else None
+            checkpoint = self._read() if self.is_enabled else None
         if checkpoint is None:
             return False
 
-        step, tensors, metadata_json = checkpoint
+        metadata, tensors = checkpoint
+        state = self._state
+        state.load(PackedState(metadata["trees"], tensors), metadata.get("shardings", {}), device)
+        self._note_differences(metadata)
+        self.restart_clock()
+        return True
+
+    def _read(self) -> tuple[dict[str, Any], dict[str, torch.Tensor]] | None:
+        checkpoints = self._checkpoints
+        if isinstance(checkpoints, ReplicaCheckpoints):
+            if (opened := checkpoints.open()) is None:
+                return None
+            metadata = self._parse_metadata(*opened)
+            return metadata, checkpoints.read(metadata.get("shardings", {}), self._state.meshes)
+
+        if (loaded := checkpoints.load()) is None:
+            return None
+        step, tensors, metadata_json = loaded
+        return self._parse_metadata(step, metadata_json), tensors
+
+    def _parse_metadata(self, step: int, metadata_json: bytes) -> dict[str, Any]:
+        """Rejects a checkpoint of another model or data order."""
         try:
             metadata = json.loads(metadata_json)
         except ValueError:
@@ -119,14 +163,19 @@ class CheckpointSaver:
                 f"the checkpoint of step {step} was not saved by this version of cohort.torch.Run; start a new run"
             )
 
-        if mismatch := difference(metadata["signature"], self._state.signature()):
+        if (group_size := metadata.get("group size", 1)) != self._replica.size:
+            raise_usage_error(
+                f"group_size is {self._replica.size}, but the checkpoint of step {step} has {group_size}; restore it, "
+                "or start a new run"
+            )
+        if mismatch := difference(metadata["signature"], self._state.signature):
             raise_usage_error(
                 f"the checkpoint of step {step} is from a different model: {mismatch[0]} is {mismatch[1]} in the checkpoint and {mismatch[2]} "
                 "in the script; restore the script, or start a new run"
             )
         if mismatch := difference(
             *(
-                {name: settings[name] for name in DATA_ORDER_SETTINGS}
+                {name: settings.get(name, "absent") for name in DATA_ORDER_SETTINGS}
                 for settings in (metadata["settings"], self.settings)
             )
         ):
@@ -134,7 +183,9 @@ class CheckpointSaver:
                 f"the checkpoint of step {step} has a different data order: {mismatch[0]} is {mismatch[1]} in the checkpoint and "
                 f"{mismatch[2]} in the script; restore that setting, or start a new run"
             )
+        return metadata
 
+    def _note_differences(self, metadata: Mapping[str, Any]) -> None:
         script_settings = self._state.settings
         self.overridden_settings = [
             (name, saved_value, script_settings[name])
@@ -142,9 +193,13 @@ class CheckpointSaver:
             if script_settings.get(name, saved_value) != saved_value
         ][:MAX_REPORTED_OVERRIDES]
 
-        self._state.load(PackedState(metadata["trees"], tensors), device)
-        self.restart_clock()
-        return True
+        state = self._state
+        self.changed_inputs = differing_names(state.data_fingerprints, metadata.get("data", {}))
+        self.changed_inputs += [
+            f"the non-persistent buffer `{name}`"
+            for name in differing_names(state.buffer_fingerprints, metadata.get("buffers", {}))
+            if name not in state.kept_buffers
+        ]
 
     def close(self) -> None:
         if self._open_checkpoints is not None:

@@ -1,7 +1,8 @@
 """Synchronizes the training state after the set of ranks has changed.
 
 When a group breaks, only some ranks may have applied the last step. Each rank describes its state in an offer, and
-the newest state wins. The checkpoint is read only if no rank has a state, or if the checkpoint is newer.
+the newest state wins. The checkpoint is read only if no rank has a state, or if the checkpoint is newer. In
+replica groups, each rank copies its shard from a peer, and a group loads all of its shards or none.
 """
 
 import time
@@ -10,10 +11,13 @@ from typing import Any
 
 import torch
 
+from .dtensors import local_shard
 from .errors import Interrupted, raise_usage_error
+from .fingerprints import differing_names
 from .group import Group
+from .replicas import ReplicaGroup
 from .saving import CheckpointSaver
-from .state import EXTRA_STATE_PREFIX, PackedState, TrainingState, difference
+from .state import EXTRA_STATE_PREFIX, KEPT_BUFFERS, PackedState, TrainingState, difference
 from .tree import dtype_from_name, dtype_name
 
 StateOffer = dict[str, Any]
@@ -26,11 +30,25 @@ def build_offer(state: TrainingState, saver: CheckpointSaver, device: torch.devi
         torch.cuda.get_device_name(device) if is_gpu else torch.backends.cpu.get_cpu_capability()
     )
     return {
-        "inputs": {**saver.settings, "the device": device.type, **state.signature()},
+        "inputs": {**saver.settings, "the device": device.type, **state.signature},
         "arithmetic": f"{torch.__version__} {hardware}",
         "step": state.progress.completed if state.is_held else None,
         "digests": state.pack().digests() if state.is_held else None,
         "saved": [saver.step, time.monotonic() - saver.time],
+        "data": state.data_fingerprints,
+        "buffers": state.buffer_fingerprints,
+    }
+
+
+def find_unequal_inputs(offers: list[StateOffer], kind: str) -> dict[str, int]:
+    """Returns the names of the "data" or "buffers" that differ from rank 0's, each with a rank where it does."""
+    # Ranks of earlier releases offer no fingerprints.
+    if not all(kind in offer for offer in offers):
+        return {}
+    return {
+        name: rank
+        for rank, offer in enumerate(offers)
+        for name in differing_names(offer[kind], offers[0][kind])
     }
 
 
@@ -54,12 +72,22 @@ def check_ranks_agree(group: Group, offers: list[StateOffer]) -> None:
 
 
 def settle(
-    group: Group, state: TrainingState, saver: CheckpointSaver, local_offer: StateOffer
+    group: Group,
+    replica: ReplicaGroup,
+    state: TrainingState,
+    saver: CheckpointSaver,
+    local_offer: StateOffer,
 ) -> tuple[str, list[StateOffer]]:
     """Gives all ranks the same state. Returns its origin ("memory", "checkpoint" or "beginning") and all offers."""
     group.flight.tag = "agreeing on the state"
     offers = group.exchange("offer", local_offer)
     check_ranks_agree(group, offers)
+    replica.agree(group)
+
+    if unequal_buffers := find_unequal_inputs(offers, "buffers"):
+        state.kept_buffers.update(unequal_buffers)
+        offers = group.exchange("offer", local_offer | build_offer(state, saver, group.device))
+        replica.agree(group)
 
     newest_step = max(
         (rank_offer["step"] for rank_offer in offers if rank_offer["step"] is not None),
@@ -67,54 +95,63 @@ def settle(
     )
     origin = "memory"
     if newest_step is None or newest_step < (group.place.restore or 0):
-        if group.rank == 0:
+        if group.replica == 0:
             group.flight.tag = "reading the checkpoint"
             origin = "checkpoint" if saver.load(group.device) else "beginning"
             state.is_held = True
         updated_offer = (
             build_offer(state, saver, group.device)
-            if group.rank == 0 and group.size > 1
+            if group.replica == 0 and group.size > 1
             else local_offer
         )
         offers = group.exchange("offer", updated_offer)
-        source = 0
+        source = group.shard
     else:
-        source = next(
-            rank for rank, rank_offer in enumerate(offers) if rank_offer["step"] == newest_step
-        )
+        source = next(rank for rank in group.peers if offers[rank]["step"] == newest_step)
 
     if group.size > 1:
         saver.step, age = offers[source]["saved"]
         saver.time = time.monotonic() - age
-        up_to_date_ranks = [
-            rank
-            for rank, rank_offer in enumerate(offers)
-            if rank_offer["digests"] == offers[source]["digests"]
-        ]
-        if len(up_to_date_ranks) < group.size:
-            group.flight.tag = "copying the state"
-            distribute_state(group, state, up_to_date_ranks, offers[source]["digests"])
 
+        digests = [offer["digests"] for offer in offers]
+        replica_digests = {
+            peer: digests[peer - group.shard :][: group.shard_count] for peer in group.peers
+        }
+        up_to_date_ranks = [
+            peer for peer in group.peers if replica_digests[peer] == replica_digests[source]
+        ]
+        if len(up_to_date_ranks) < len(group.peers):
+            group.flight.tag = "copying the state"
+            distribute_state(group, replica, state, up_to_date_ranks, digests[source])
+
+    replica.agree(group)
     state.tensor_pool.clear()
     return origin, offers
 
 
 def distribute_state(
     group: Group,
+    replica: ReplicaGroup,
     state: TrainingState,
     up_to_date_ranks: list[int],
     expected_digests: Mapping[str, str],
 ) -> None:
-    """Copies the state from the up-to-date ranks to the others. Each receiver becomes a sender in the next round."""
+    """Copies the state from the up-to-date peers to the others. Each receiver becomes a sender in the next round."""
     local_state = state.pack()
     needs_state = group.rank not in up_to_date_ranks
+    local_shards = {name: local_shard(tensor) for name, tensor in local_state.tensors.items()}
     layout = {
-        name: [dtype_name(tensor.dtype), list(tensor.shape)]
-        for name, tensor in local_state.tensors.items()
+        name: [dtype_name(shard.dtype), list(shard.shape)] for name, shard in local_shards.items()
     }
-    trees, layout = group.exchange(
-        "layout", [local_state.trees, layout] if group.rank == up_to_date_ranks[0] else None
-    )[up_to_date_ranks[0]]
+
+    source = up_to_date_ranks[0]
+    is_source = group.rank == source
+    trees, layout = group.exchange("layout", [local_state.trees, layout] if is_source else None)[
+        source
+    ]
+    shardings = {}
+    if state.is_sharded:
+        shardings = group.exchange("layout", local_state.shardings() if is_source else None)[source]
 
     # Equal states may differ in which tensors share memory, and so in their packed tensor names. Only ranks whose
     # names match the layout can send.
@@ -122,13 +159,13 @@ def distribute_state(
         "able", not needs_state and local_state.tensors.keys() == layout.keys()
     )
     senders = [rank for rank in up_to_date_ranks if can_send[rank]]
-    receivers = [rank for rank in range(group.size) if rank not in up_to_date_ranks]
+    receivers = [rank for rank in group.peers if rank not in up_to_date_ranks]
 
     specs = {
         name: (dtype_from_name(dtype), torch.Size(shape)) for name, (dtype, shape) in layout.items()
     }
     # Never receive into the rank's own tensors: if the sender dies, the run may have to continue from them.
-    tensors = state.tensor_pool.take(specs) if needs_state else local_state.tensors
+    tensors = state.tensor_pool.take(specs) if needs_state else local_shards
 
     while receivers:
         pairs = list(zip(senders, receivers, strict=False))
@@ -140,26 +177,28 @@ def distribute_state(
         senders = senders + receivers[: len(pairs)]
         receivers = receivers[len(pairs) :]
 
+    replica.agree(group)
     if needs_state:
-        state.load(PackedState(trees, tensors), group.device)
+        state.load(PackedState(trees, tensors), shardings, group.device)
         if mismatch := difference(state.pack().digests(), expected_digests):
             raise_usage_error(
-                f"`{mismatch[0]}` on rank {group.rank} differs from what rank {up_to_date_ranks[0]} has sent; its "
+                f"`{mismatch[0]}` on rank {group.rank} differs from what rank {source} has sent; its "
                 "load_state_dict() must restore everything that its state_dict() returns"
             )
         state.is_held = True
 
 
 def find_divergence(group: Group, state: TrainingState) -> list[tuple[str, int]]:
-    """Returns (name, rank) for each part of the state that differs from rank 0's, with the script's extra objects
-    last.
+    """Returns (name, rank) for each part of the state that differs from the first replica's, with the script's
+    extra objects last.
     """
     group.flight.tag = "comparing the state"
-    reference, *others = group.exchange("digests", state.pack().digests())
+    all_digests = group.exchange("digests", state.pack().digests())
     diverged = {
         name: rank
-        for rank, digests in enumerate(others, 1)
-        for name in reference
-        if digests[name] != reference[name]
+        for rank, digests in enumerate(all_digests)
+        for name, expected in all_digests[rank % group.shard_count].items()
+        # A kept buffer may be scratch memory.
+        if name != KEPT_BUFFERS and digests[name] != expected
     }
     return sorted(diverged.items(), key=lambda it: it[0].startswith(EXTRA_STATE_PREFIX))

@@ -1,13 +1,33 @@
-"""Finds and shuts down Gloo's sockets. Gloo cannot abort a call, but the call fails once its sockets are shut down."""
+"""Opens listeners, and finds and shuts down Gloo's sockets.
+
+Gloo cannot abort a call, but the call fails once its sockets are shut down.
+"""
 
 import contextlib
 import os
 import socket
 import stat
+import time
 from collections.abc import Collection, Iterator
 from typing import Any
 
 from .link import Address
+
+RETRY_SECONDS = 0.02
+
+
+def listen(address: Address) -> socket.socket:
+    family = socket.AF_INET6 if ":" in address[0] else socket.AF_INET
+    return socket.create_server(address, family=family, backlog=socket.SOMAXCONN)
+
+
+def wait_for_listener(address: Address, timeout_seconds: float) -> None:
+    """Returns when `address` accepts a connection, or after the timeout."""
+    deadline = time.monotonic() + timeout_seconds
+    while time.monotonic() < deadline:
+        with contextlib.suppress(OSError), socket.create_connection(address, timeout=1):
+            return
+        time.sleep(RETRY_SECONDS)
 
 
 def _ip_sockets() -> Iterator[socket.socket]:

@@ -78,7 +78,7 @@ class Checkpoints:
             values = iter(state.values())
             return self._worker.save(step, pieces, values, metrics, block=wait, last=wait)
         if self._folder:
-            _save_to_folder(self._folder, step, state)
+            save_to_folder(self._folder, step, state)
         return True
 
     def load(self) -> tuple[int, dict[str, torch.Tensor], bytes] | None:
@@ -122,7 +122,7 @@ def _load_from_worker(worker: CheckpointClient) -> tuple[int, dict[str, torch.Te
     return step, {piece.name: next(views).clone() for piece in pieces}
 
 
-def _save_to_folder(folder: Path, step: int, state: Mapping[str, torch.Tensor]) -> None:
+def save_to_folder(folder: Path, step: int, state: Mapping[str, torch.Tensor]) -> None:
     temp_path = folder / ".unfinished.pt"
     try:
         folder.mkdir(parents=True, exist_ok=True)
@@ -141,11 +141,19 @@ def _save_to_folder(folder: Path, step: int, state: Mapping[str, torch.Tensor]) 
 def _load_from_folder(folder: Path) -> tuple[int, dict[str, torch.Tensor]] | None:
     checkpoints = list_checkpoints(folder, ".pt")
     if not checkpoints:
+        if any(folder.glob("shard-*-of-*")):
+            raise CheckpointError(
+                f"the checkpoints in {folder} are from replica groups; restore group_size, or use another folder"
+            )
         return None
 
     step, path = checkpoints[-1]
+    return step, load_file(path)
+
+
+def load_file(path: Path) -> dict[str, torch.Tensor]:
     try:
-        return step, torch.load(path, map_location="cpu", weights_only=True)
+        return dict(torch.load(path, map_location="cpu", weights_only=True))
     except (OSError, RuntimeError, EOFError, pickle.UnpicklingError) as error:
         problem = str(error).partition("\n")[0].partition(". ")[0] or "it is empty"
         raise CheckpointError(

@@ -2,24 +2,28 @@
 position in the data.
 """
 
-from collections import OrderedDict
+from collections import OrderedDict, deque
 from collections.abc import Callable, Mapping
 from dataclasses import asdict, dataclass, field
 from typing import Any
 
 import torch
 
+from .buffers import fit_buffer, fit_buffers, non_persistent_buffers
+from .dtensors import Meshes, Sharding, describe_sharding, is_dtensor, local_shard
 from .errors import raise_usage_error
+from .fingerprints import dataset_fingerprints, fingerprint
 from .room import TensorPool
-from .tree import NamedTensors, StatePacker, digest, dtype_name, unpack
+from .tree import NamedTensors, StatePacker, checksum, digest, dtype_name, unpack
 
 # The name prefix of the extra objects passed as `Run(state=...)`.
 EXTRA_STATE_PREFIX = "state."
+# The part of the state with the non-persistent buffers that differed between ranks.
+KEPT_BUFFERS = "buffers"
 PARALLEL_WRAPPERS = (
     "DistributedDataParallel",
     "DataParallel",
     "FullyShardedDataParallel",
-    "FSDPModule",
 )
 
 
@@ -32,6 +36,8 @@ class Progress:
     used: list[int] = field(default_factory=lambda: [0, 0, 0, 0])
     # Whether `Run.stop` was called.
     ended: bool = False
+    # For a stream, the fields of each lane's position.
+    lanes: list[list[Any]] = field(default_factory=list)
 
 
 @dataclass
@@ -45,6 +51,10 @@ class PackedState:
 
     def digests(self) -> dict[str, str]:
         return {name: digest(tree, self.tensors) for name, tree in self.trees.items()}
+
+    def shardings(self) -> dict[str, Sharding]:
+        tensors = self.tensors.items()
+        return {name: describe_sharding(name, it) for name, it in tensors if is_dtensor(it)}
 
 
 def listed(value: object) -> list[Any]:
@@ -63,8 +73,10 @@ class TrainingState:
         scheduler: Any,
         scaler: Any,
         extra_objects: Mapping[str, Any],
+        is_sharded: bool = False,
     ) -> None:
-        check_model(model)
+        check_model(model, is_sharded)
+        self.is_sharded = is_sharded
         # `torch.compile` wraps the model and changes the names of its weights.
         self.model = getattr(model, "_orig_mod", model)
         self.optimizers = listed(optimizer)
@@ -97,8 +109,15 @@ class TrainingState:
             **self.extra_state,
         }
 
-        # Pack once to reject unserializable state now, rather than at the first failure.
-        self.pack()
+        # These describe what the script has set up, before training or loading changes it.
+        self.signature: dict[str, str] = {}
+        self.data_fingerprints: dict[str, str] = {}
+        self.buffer_fingerprints: dict[str, str] = {}
+        # The non-persistent buffers that a new rank cannot compute for itself.
+        self.kept_buffers: set[str] = set()
+
+        # Packing rejects unserializable state now, rather than at the first failure.
+        self.meshes = Meshes(self.pack().tensors.values())
         self.settings = self._settings()
         self.tensor_pool = TensorPool()
 
@@ -128,9 +147,13 @@ class TrainingState:
             if "betas" in group
         ]
         adam_parameters = [p for group in groups for p in group["params"] if p.requires_grad]
-        self.tensor_pool.prepare("model", [(p.dtype, p.shape) for p in self.parameters])
+        self.tensor_pool.prepare(
+            "model", [(p.dtype, local_shard(p).shape) for p in self.parameters]
+        )
         # Adam keeps two moments for each parameter.
-        self.tensor_pool.prepare("optimizer", [(p.dtype, p.shape) for p in adam_parameters] * 2)
+        self.tensor_pool.prepare(
+            "optimizer", [(p.dtype, local_shard(p).shape) for p in adam_parameters] * 2
+        )
 
     def _check_objects(self) -> None:
         if not self.optimizers or not all(
@@ -186,12 +209,31 @@ class TrainingState:
                 "of them at the start, and toggle requires_grad instead"
             )
 
-    def signature(self) -> dict[str, str]:
+    def record_inputs(self, dataset: Any) -> None:
+        """Notes what ranks and checkpoints are compared by. `dataset` is None for a stream."""
+        self.signature = self._signature()
+        self.data_fingerprints = {} if dataset is None else dataset_fingerprints(dataset)
+        self.buffer_fingerprints = {
+            name: f"{fingerprint(buffer)} {checksum(buffer)}"
+            for name, buffer in non_persistent_buffers(self.model).items()
+        }
+
+    def check_restorable(self) -> None:
+        """Rejects what the steps have added to the state, if a new rank could not receive it."""
+        for name, sharding in self.pack().shardings().items():
+            self.meshes.check(name, sharding)
+
+    def _signature(self) -> dict[str, str]:
         """Returns the properties that must match for one state to be loaded into another."""
         properties = {f"`{name}`": "present" for name in self._objects}
         for name, value in self.model.state_dict().items():
             if isinstance(value, torch.Tensor):
                 properties[f"`model.{name}`"] = f"{dtype_name(value.dtype)}{list(value.shape)}"
+            if is_dtensor(value):
+                sharding = describe_sharding(name, value)
+                properties[f"`model.{name}`"] += (
+                    f" split along {sharding['placements']} of the mesh {sharding['mesh']}"
+                )
 
         for name, optimizer in with_numbered_names("optimizer", self.optimizers).items():
             properties[f"`{name}`"] = (
@@ -212,9 +254,22 @@ class TrainingState:
             "trained": [p.requires_grad for p in self.parameters],
         }
         values["progress"] = asdict(self.progress)
+
+        # Unused parts are left out, so that ranks of earlier releases compute the same digests.
+        if not self.progress.lanes:
+            del values["progress"]["lanes"]
+        if self.kept_buffers:
+            buffers = non_persistent_buffers(self.model).items()
+            values[KEPT_BUFFERS] = {name: it for name, it in buffers if name in self.kept_buffers}
         return packed(values, shares)
 
-    def load(self, state: PackedState, device: torch.device) -> None:
+    def load(
+        self, state: PackedState, shardings: Mapping[str, Sharding], device: torch.device
+    ) -> None:
+        """Loads a state in which the tensors named in `shardings` are this rank's shards."""
+        for name, sharding in shardings.items():
+            state.tensors[name] = self.meshes.assemble(state.tensors[name], sharding)
+
         for name, target in self._objects.items():
             # Leave module weights on the CPU: the module copies them, and a second model may not fit on the GPU.
             target_device = None if isinstance(target, torch.nn.Module) else device
@@ -229,6 +284,12 @@ class TrainingState:
             fill(parameter, value)
         for parameter, is_trained in zip(self.parameters, parameters["trained"], strict=True):
             parameter.requires_grad_(is_trained)
+
+        buffers = unpack(state.trees.get(KEPT_BUFFERS), state.tensors, None) or {}
+        for name, value in buffers.items():
+            path, _, buffer_name = name.rpartition(".")
+            fit_buffer(self.model.get_submodule(path), buffer_name, value, device).copy_(value)
+        self.kept_buffers.update(buffers)
 
         self.progress = Progress(**unpack(state.trees["progress"], state.tensors, None))
 
@@ -297,7 +358,7 @@ class StepRollback:
             fill(target, values[name])
 
 
-def check_model(model: object) -> None:
+def check_model(model: object, is_sharded: bool) -> None:
     if not isinstance(model, torch.nn.Module):
         raise_usage_error(
             f"`model` is a {type(model).__name__}; expected a torch.nn.Module (use nn.ModuleDict for several)"
@@ -319,9 +380,10 @@ def check_model(model: object) -> None:
             raise_usage_error(
                 f"the parameter `{name}` has no values yet; initialise the model before you create the Run"
             )
-        if type(parameter).__name__ == "DTensor":
+        if is_dtensor(parameter) and not is_sharded:
             raise_usage_error(
-                f"the parameter `{name}` is sharded, but Run needs the whole model on each rank; see cohort.torch.dcp"
+                f"the parameter `{name}` is sharded, but there is no replica group; shard the model over the mesh of "
+                "cohort.torch.init_group(N), and pass group_size=N"
             )
 
 
@@ -341,6 +403,7 @@ def content(value: object) -> Any:
 def fill(target: Any, value: Any) -> None:
     """Restores `target` in place, so that the script's references stay valid. `value` is its saved state."""
     if isinstance(target, torch.nn.Module):
+        fit_buffers(target, value)
         # Without version metadata, modules assume that the weights come from an old PyTorch release.
         value = OrderedDict(value)
         value._metadata = getattr(target.state_dict(), "_metadata", None)
@@ -348,6 +411,8 @@ def fill(target: Any, value: Any) -> None:
     if hasattr(target, "load_state_dict"):
         target.load_state_dict(value)
     elif isinstance(target, torch.Tensor):
+        if target.shape != value.shape:
+            target.data = target.new_empty(value.shape)
         target.detach().copy_(value)
     elif isinstance(target, list):
         target[:] = value
@@ -367,12 +432,19 @@ def fill(target: Any, value: Any) -> None:
 
 def load_optimizer(optimizer: torch.optim.Optimizer, saved: dict[str, Any]) -> None:
     optimizer.load_state_dict(saved)
+    has_default_loading = type(optimizer).load_state_dict is torch.optim.Optimizer.load_state_dict
+    if "param_groups" not in saved or "state" not in saved:
+        # A wrapper may have a format of its own.
+        return
 
     parameters = [p for group in optimizer.param_groups for p in group["params"]]
     saved_ids = [saved_id for group in saved["param_groups"] for saved_id in group["params"]]
     for parameter, saved_id in zip(parameters, saved_ids, strict=True):
         for key, value in saved["state"].get(saved_id, {}).items():
             loaded = optimizer.state[parameter].get(key)
+            if has_default_loading and isinstance(value, str | list | tuple | dict | deque):
+                # PyTorch casts the tensors in containers too, and garbles strings.
+                optimizer.state[parameter][key] = value
             if (
                 not isinstance(value, torch.Tensor)
                 or not isinstance(loaded, torch.Tensor)

@@ -171,7 +171,7 @@ class SharedBuffer:
             raise _shared_memory_error(size, problem, "raise `ulimit -v`, or free memory") from None
 
         with torch.inference_mode(False):
-            self._bytes = torch.frombuffer(memory, dtype=torch.uint8)
+            self.data = torch.frombuffer(memory, dtype=torch.uint8)
         self._places: dict[tuple[int, TensorSlice], tuple[torch.Tensor, str]] = {}
 
     def arrange(self, pieces: Sequence[TensorSlice]) -> tuple[list[torch.Tensor], str]:
@@ -198,7 +198,7 @@ class SharedBuffer:
             "slice": {"offset": piece.offset, "length": piece.length},
             "at": offset,
         }
-        return self._bytes[offset:end].view(piece.dtype).view(piece.length), json.dumps(layout)
+        return self.data[offset:end].view(piece.dtype).view(piece.length), json.dumps(layout)
 
 
 class CheckpointClient:
@@ -255,6 +255,15 @@ class CheckpointClient:
             raise CheckpointError(response["error"], response["retryable"])
         return response
 
+    def snapshot_request(self, kind: str, buffer: SharedBuffer | None = None, **fields: Any) -> Any:
+        """Sends one of the requests in `worker/src/tasks/staged/snapshot_requests.rs`."""
+        return self._request("snapshot", buffer, snapshot={kind: fields})
+
+    def stored_step(self) -> tuple[int, int | None]:
+        """Returns the generation, and the step of the store's checkpoint at its start. The store is not read."""
+        response = self._request("stored-step")
+        return response["generation"], response["step"]
+
     def require(self, size: int, held: int = 0) -> None:
         """Raises unless there is memory for `size` bytes, of which `held` are already allocated."""
         # The "room" request asks the worker how much memory is free.
@@ -293,6 +302,12 @@ class CheckpointClient:
         if self._preparing:
             self._preparing.join()
             self._preparing = None
+
+    def has_free_buffer(self) -> bool:
+        """Returns whether a save could start without waiting for an upload."""
+        self._wait_for_allocation()
+        count = len(self._buffers)
+        return not count or bool(self._request("wait", pending=count)["pending"] < count)
 
     def _acquire_buffer(self, size: int, block: bool) -> SharedBuffer | None:
         self._wait_for_allocation()

@@ -11,6 +11,7 @@ from typing import Any
 
 import torch
 
+from .dtensors import local_shard
 from .errors import raise_usage_error
 
 NamedTensors = dict[str, torch.Tensor]
@@ -81,8 +82,10 @@ class StatePacker:
             tensor = tensor.coalesce()
             return ["sparse", self.pack([tensor.indices(), tensor.values(), tensor.shape], path)]
 
-        memory_key = (tensor.device, tensor.data_ptr(), tensor.dtype, tensor.shape, tensor.stride())
-        if memory_key not in self._names or not self._shares:
+        shard = local_shard(tensor)
+        memory_key = (shard.device, shard.data_ptr(), shard.dtype, tensor.shape, tensor.stride())
+        # All empty tensors have the same address.
+        if memory_key not in self._names or not self._shares or not shard.numel():
             while path in self.tensors:
                 path += "'"
             self._names[memory_key], self.tensors[path] = path, tensor
@@ -128,6 +131,15 @@ def dtype_from_name(name: str) -> torch.dtype:
     return dtype
 
 
+def is_dense(tensor: torch.Tensor) -> bool:
+    """Returns whether the tensor, or its local shard, is a plain array in memory."""
+    shard = local_shard(tensor)
+    is_special = shard.is_meta or shard.is_nested or shard.is_quantized
+    is_lazy_view = shard.is_conj() or shard.is_neg()
+    is_plain = type(shard) in (torch.Tensor, torch.nn.Parameter) and shard.layout == torch.strided
+    return is_plain and not is_special and not is_lazy_view
+
+
 def as_bytes(tensor: torch.Tensor) -> torch.Tensor:
     """Returns the tensor's elements as flat bytes, sharing its memory if it is contiguous."""
     return tensor.contiguous().as_strided((tensor.numel(),), (1,)).view(torch.uint8)
@@ -135,7 +147,7 @@ def as_bytes(tensor: torch.Tensor) -> torch.Tensor:
 
 def checksum(tensor: torch.Tensor) -> int:
     """Sums the tensor's 64-bit words, which is as fast as reading them."""
-    data = as_bytes(tensor)
+    data = as_bytes(local_shard(tensor))
     if data.storage_offset() % 8:
         data = data.clone()
 

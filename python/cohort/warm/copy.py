@@ -20,7 +20,8 @@ import warnings
 from collections.abc import Callable
 from typing import Any, NoReturn
 
-from . import wire
+from . import launch, wire
+from .files import list_packages
 from .libraries import replace, top_level_package
 from .stages import RANK_FIXUPS, ImportStage
 
@@ -91,6 +92,9 @@ class ImportReplayer:
         # The initial environment, for a cold restart.
         self.start = os.environ.copy()
         self.hidden: dict[str, Any] = {}
+        self.packages = {
+            folder: list_packages(folder) for folder in sys.path if folder.endswith("-packages")
+        }
 
     def install(self, hidden: list[str]) -> None:
         self.hidden = {name: sys.modules.pop(name) for name in hidden}
@@ -137,6 +141,10 @@ class ImportReplayer:
     def enter(self, stage: ImportStage) -> None:
         if os.getpid() == self.pid:
             self.check(stage)
+            self.prepare_files(stage)
+        elif not stage.files.find_changed_input():
+            # A child of the script cannot restart it.
+            stage.files.write_outputs()
 
         packages = {name for name in stage.modules if name in self.hidden and "." not in name}
         for name in (
@@ -179,10 +187,24 @@ class ImportReplayer:
         if all(candidate.record["path"] != path for candidate in remaining_stages):
             self.restart_cold(stage, "has a different `sys.path` than before")
 
+    def prepare_files(self, stage: ImportStage) -> None:
+        """Checks what the script has changed since the fork, and writes what the import would write."""
+        for folder, names in self.packages.items():
+            if list_packages(folder) != names:
+                self.restart_cold(stage, f"has changed the packages in {folder}")
+        if path := stage.files.find_changed_input():
+            self.restart_cold(stage, f"has changed {path}")
+
+        try:
+            stage.files.write_outputs()
+        except OSError as error:
+            self.restart_cold(stage, f"cannot write a file ({error})")
+
     def restart_cold(self, stage: ImportStage, change: str) -> NoReturn:
         """Re-executes Python, because a preloaded library cannot be unloaded."""
         reason = f"the program {change} when it imports `{stage.name}`"
-        wire.notify_worker(self.worker, "ban " + wire.pack({"ban": stage.name, "why": reason}))
+        ban = wire.pack({"ban": stage.name, "why": reason})
+        wire.notify_worker(self.worker, f"ban {launch.PROGRAM_ID} {ban}")
 
         for stream in (sys.stdout, sys.stderr):
             with contextlib.suppress(Exception):

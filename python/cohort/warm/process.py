@@ -5,6 +5,8 @@ from __future__ import annotations
 import os
 import sys
 
+from . import launch
+
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -20,19 +22,11 @@ PERMISSION_FIELDS = (
     "Seccomp",
     "Cpus_allowed:",
 )
-# Python or the dynamic loader reads these variables before `sitecustomize` runs.
-STARTUP_VARIABLE_PREFIXES = (
-    "COHORT_RECOVER",
-    "PYTHON",
-    "LD_",
-    "LC_",
-    "LANG",
-    "TZ",
-    "MALLOC_",
-    "GLIBC_",
-)
 PR_SET_PDEATHSIG = 1
 RLIMIT_LOCKS = 10
+STANDARD_SIGNALS_MASK = (1 << 31) - 1
+# The most descriptors that Linux passes in one message.
+MAX_DESCRIPTORS = 253
 CAPABILITY_VERSION = 0x20080522
 
 
@@ -43,19 +37,62 @@ def read_proc_lines(name: str) -> list[str]:
 
 def launch_settings() -> dict[str, object]:
     """Describes how this Python was started. Each key is the subject of a "… has changed" message."""
-    site = os.path.dirname(sys.modules["sitecustomize"].__file__ or "")
+    site = launch.site_folder()
     variables = {
         f"the variable {name}": value
-        for name, value in os.environ.items()
-        if name.startswith(STARTUP_VARIABLE_PREFIXES) and name != "PYTHONPATH"
+        for name, value in launch.startup_variables().items()
+        if name != "PYTHONPATH"
     }
     return {
         "the Python environment": [sys.executable, sys.version],
         "the command line": sys.orig_argv[1:],
         "the working folder": os.getcwd(),
         "the search path of Python": [it for it in sys.path if it != site],
+        "the image": image_folder(),
+        "a limit, priority or signal setting of the process": inherited_attributes(),
         **variables,
     }
+
+
+def image_folder() -> list[str]:
+    """Returns the lower layer of the root folder. File times cannot tell reproducibly built images apart."""
+    options = ",".join(mount[-1] for mount in mounts() if mount[1] == "/")
+    return [option for option in options.split(",") if option.startswith("lowerdir=")][-1:]
+
+
+def inherited_attributes() -> list[object]:
+    """Returns what an entry point can change with `ulimit`, `nice`, `nohup` or `strace`."""
+    status = dict(line.partition(":")[::2] for line in read_proc_lines("status"))
+    return [
+        [line for line in read_proc_lines("limits") if not line.startswith("Max file locks")],
+        os.getpriority(os.PRIO_PROCESS, 0),
+        [int(status.get(name, "0"), 16) & STANDARD_SIGNALS_MASK for name in ("SigIgn", "SigBlk")],
+        status.get("TracerPid"),
+    ]
+
+
+def inherited_descriptors() -> list[int]:
+    numbers = []
+    for number in sorted(map(int, os.listdir("/proc/self/fd"))):
+        # The listing includes its own descriptor, which is closed by now.
+        if os.path.lexists(f"/proc/self/fd/{number}") and os.get_inheritable(number):
+            numbers.append(number)
+    return numbers
+
+
+def install_descriptors(descriptors: dict[int, int]) -> None:
+    """Moves each received descriptor (a value) to its number (the key)."""
+    import fcntl
+
+    # Move them out of the way first, because one may occupy another's number.
+    copies = {}
+    for number, received in descriptors.items():
+        copies[number] = fcntl.fcntl(received, fcntl.F_DUPFD, max(descriptors) + 1)
+        os.close(received)
+
+    for number, copy in copies.items():
+        os.dup2(copy, number)
+        os.close(copy)
 
 
 def sandbox_settings() -> dict[str, object]:
@@ -83,7 +120,7 @@ def call_libc(name: str, *arguments: object) -> None:
 
 
 def join(user_ns_fd: int, mount_ns_fd: int) -> None:
-    """Enters the namespaces of a process that has mounted overlays on its data."""
+    """Enters the namespaces of a process that has its own image, /opt/ml or overlays on its data."""
     import ctypes
 
     is_other_user_ns = os.fstat(user_ns_fd).st_ino != os.stat("/proc/self/ns/user").st_ino

@@ -9,7 +9,7 @@ import os
 import sys
 from collections.abc import Callable
 
-from . import wire
+from . import launch, wire
 from .libraries import (
     PRELOADABLE_PACKAGES,
     checksum,
@@ -68,6 +68,7 @@ class ImportRecorder:
     def __init__(self, worker: tuple[str, int] | None, reason: str) -> None:
         self.worker = worker
         self.reason = reason
+        self.launch = wire.pack(launch.describe())
         self.owner = os.getpid(), _thread.get_ident()
         # The environment at startup.
         self.start = os.environ.copy()
@@ -170,7 +171,8 @@ class ImportRecorder:
             self.script = path, checksum(path)
         if self.worker:
             record = {"start": self.start, "script": self.script, "stages": self.stages}
-            wire.notify_worker(self.worker, "record " + wire.pack(record))
+            line = f"record {launch.PROGRAM_ID} {self.launch} {wire.pack(record)} {sys.executable}"
+            wire.notify_worker(self.worker, line)
 
         is_finished = len(self.stages) >= MAX_STAGES or any(
             stage["obstacle"] for stage in self.stages

@@ -18,13 +18,15 @@ import os
 import select
 import signal
 import socket
+import stat
 import sys
 import threading
 import warnings
 from importlib.machinery import PathFinder
 from typing import Any, NoReturn
 
-from . import copy, process, stages, wire
+from . import bootstrap, copy, portable, process, stages, wire
+from .files import list_packages
 from .libraries import (
     COHORT_PACKAGES,
     PRELOADABLE_PACKAGES,
@@ -37,6 +39,8 @@ from .stages import ImportStage, NotPreloadable
 
 # How often exited supervisors are reaped.
 REAP_INTERVAL_SECONDS = 5.0
+# Libraries get no descriptor below this number, because a fork may need those for the files that it inherits.
+RESERVED_DESCRIPTORS = 64
 
 
 def serve(address: str) -> None:
@@ -44,18 +48,26 @@ def serve(address: str) -> None:
     Server(wire.connect(address, os.getppid())).run()
 
 
-def state(path: str) -> tuple[int, int] | None:
-    """Returns a file's (mtime, size) signature for detecting changes, or None if `stat` fails."""
+def state(path: str) -> object:
+    """Returns a signature for detecting changes to a file or a folder of packages, or None if `stat` fails."""
     try:
         stats = os.stat(path)
     except OSError:
         return None
+    # A folder's time and size differ between overlays.
+    if stat.S_ISDIR(stats.st_mode):
+        return list_packages(path)
     return stats.st_mtime_ns, stats.st_size
 
 
 class Server:
     def __init__(self, worker: _socket.socket) -> None:
         self.worker = worker
+        del os.environ[bootstrap.PADDING_VARIABLE]
+        recorded_launch = wire.unpack(os.environ.pop(bootstrap.LAUNCH_VARIABLE))
+        self.converter = portable.RecordConverter(recorded_launch)
+        # The number of stages in the last record for spare hosts.
+        self.shared_count = 0
         self.launch_settings = process.launch_settings()
         self.path = list(sys.path)
         self.filters = list(warnings.filters)
@@ -66,7 +78,7 @@ class Server:
         self.script: tuple[str, int | None] | None = None
         # The reason why the script's remaining imports are not preloaded.
         self.stop_reason = ""
-        self.files: dict[str, tuple[int, int] | None] = {}
+        self.files: dict[str, object] = {}
         self.stage_of: dict[str, int] = {}
         # Preloaded modules that a fork removes from `sys.modules` until the script imports them.
         self.hidden: list[str] = []
@@ -88,6 +100,11 @@ class Server:
         self.listener = socket.socket(socket.AF_UNIX)
         self.listener.bind("\0" + address)
         self.listener.listen()
+
+        self.initial_descriptors = process.inherited_descriptors()
+        self.placeholders = [os.dup(2)]
+        while self.placeholders[-1] < RESERVED_DESCRIPTORS - 1:
+            self.placeholders.append(os.dup(2))
 
     def show(self, state: str) -> None:
         """Sets the title that `ps` shows, which also stops `pkill -f train.py` from matching this process."""
@@ -125,7 +142,7 @@ class Server:
         """Preloads the recorded imports that this process has not done yet."""
         bans = {entry["ban"]: entry["why"] for entry in messages if "ban" in entry}
         imported_names = [stage.name for stage in self.stages]
-        records = [entry for entry in messages if "stages" in entry]
+        records = [entry for entry in messages if "start" in entry] or self.localize(messages)
         self.script = self.script or records[-1]["script"]
         records = [entry for entry in records if entry["script"] == self.script]
 
@@ -151,6 +168,21 @@ class Server:
         if not select.select([self.worker], [], [], 0)[0]:
             wire.send_line(self.worker, "ready")
             self.show("ready")
+            self.share()
+
+    def localize(self, messages: list[dict[str, Any]]) -> list[dict[str, Any]]:
+        """Returns the record from another host. Exits if it is outdated, so that the next one gets a new server."""
+        record = self.converter.localize(next(entry for entry in messages if "stages" in entry))
+        path, expected_checksum = record["script"]
+        if checksum(path) != expected_checksum or not record["stages"]:
+            os._exit(0)
+        return [record]
+
+    def share(self) -> None:
+        if len(self.stages) > self.shared_count:
+            self.shared_count = len(self.stages)
+            record = self.converter.export(self.script, self.start, self.stages)
+            wire.send_line(self.worker, f"share {record}")
 
     def allowed_stages(
         self, recorded_stages: list[dict[str, Any]], bans: dict[str, str]
@@ -195,7 +227,7 @@ class Server:
         self.hidden = [name for name in sys.modules if top_level_package(name) in imported_packages]
         self.packages = {top_level_package(name) for name in sys.modules} - STARTUP_MODULES
 
-        # Also watch the package folders, whose mtime changes when something is installed.
+        # Also watch the package folders, which change when something is installed.
         folders = [entry for entry in self.path if entry.endswith("-packages")]
         for path in [*map(stages.module_file, list(sys.modules)), *folders]:
             if is_installed(path) and path not in self.files:
@@ -272,6 +304,10 @@ class Server:
             if state(path) != signature:
                 return f"{path} has changed"
 
+        for stage in self.stages:
+            if path := stage.files.find_changed_input():
+                return f"{path} has changed, on which `{stage.name}` may depend"
+
         for search_path in {tuple(stage.record["path"]) for stage in self.stages}:
             if shadowing_file := self.find_shadowing_module(search_path):
                 return f"{shadowing_file} shadows an imported library"
@@ -299,16 +335,18 @@ class Server:
         self.show("keeping")
         self.listener.close()
         self.worker.close()
+        for placeholder in self.placeholders:
+            os.close(placeholder)
 
         client.settimeout(REAP_INTERVAL_SECONDS)
-        # The 6 descriptors are stdin, stdout, stderr, the working folder, and the user and mount namespaces.
-        descriptors = socket.recv_fds(client, 1, 6)[1]
+        # The descriptors are the working folder, the user and mount namespaces, and those that the client inherited.
+        descriptors = socket.recv_fds(client, 1, process.MAX_DESCRIPTORS)[1]
         request = wire.unpack(wire.receive_line(client))
         if not hmac.compare_digest(request["secret"], self.secret):
             os._exit(1)
         client.settimeout(None)
 
-        folder, user_ns, mount_ns = descriptors[3:]
+        folder, user_ns, mount_ns, *inherited = descriptors
         # "facts" holds the client's process settings. Its keys are worded for the message "... has
         # changed", so "a mount" holds all mounts.
         if request["facts"]["a mount"] != process.mounts():
@@ -327,6 +365,11 @@ class Server:
             wire.send_line(client, f"unsure {reason}; if the value repeats, the next start is warm")
             os._exit(0)
 
+        for number in set(request["descriptors"]).difference(self.initial_descriptors, descriptors):
+            if os.path.realpath(f"/proc/self/fd/{number}") in stages.HARMLESS_FILES:
+                wire.send_line(client, f"unsure a preloaded library uses its descriptor {number}")
+                os._exit(0)
+
         if pid := os.fork():
             for file in descriptors:
                 os.close(file)
@@ -335,9 +378,7 @@ class Server:
         process.exit_with_parent()
         os.setpgid(0, 0)
         process.set_task_tag(request["tag"])
-        for number, file in enumerate(descriptors):
-            if number < 3:
-                os.dup2(file, number)
+        for file in (folder, user_ns, mount_ns):
             os.close(file)
 
         variables = request["variables"]
@@ -345,12 +386,14 @@ class Server:
         process.overwrite_proc_entry(
             "environ", [f"{name}={value}" for name, value in variables.items()]
         )
+        sys.orig_argv[:] = request["command"]
         process.overwrite_proc_entry("cmdline", sys.orig_argv)
 
         wire.send_line(client, f"copy {os.getpid()}")
         # Wait until the worker has applied the task's limits to this process.
         wire.receive_line(client)
         client.close()
+        process.install_descriptors(dict(zip(request["descriptors"], inherited, strict=True)))
         self.become_program(request["worker"])
 
     def become_program(self, worker: tuple[str, int]) -> None:
@@ -383,6 +426,8 @@ def watch(client: socket.socket, pid: int) -> NoReturn:
         poller = select.poll()
         poller.register(client, select.POLLHUP)
         poller.poll()
+        with contextlib.suppress(ProcessLookupError):
+            os.killpg(pid, signal.SIGKILL)
         os.kill(pid, signal.SIGKILL)
 
     threading.Thread(target=kill_on_disconnect, daemon=True).start()

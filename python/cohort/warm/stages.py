@@ -15,6 +15,7 @@ from types import ModuleType
 from typing import Any
 
 from . import process
+from .files import FileEffects
 from .libraries import is_installed, module_attributes, replace, top_level_package
 from .record import changes, random_state
 
@@ -67,6 +68,7 @@ class ImportStage:
     # The entries that the import added to `sys.path`, and the warning filters that it prepended and appended.
     path: list[str] = dataclasses.field(default_factory=list)
     filters: tuple[list[Any], list[Any]] = ([], [])
+    files: FileEffects = dataclasses.field(default_factory=FileEffects)
 
     @property
     def name(self) -> str:
@@ -119,7 +121,11 @@ def run(
     random_before = random_state()
     try:
         os.chdir(record["folder"])
-        with forbid_user_imports(record["path"]), track_environment_reads(stage):
+        with (
+            forbid_user_imports(record["path"]),
+            track_environment_reads(stage),
+            stage.files.track(),
+        ):
             importlib.import_module(stage.name)
     except Exception as error:  # noqa: BLE001
         raise NotPreloadable(f"fails without the program ({type(error).__name__})") from None
@@ -131,6 +137,16 @@ def run(
     for effect, current in snapshot_side_effects().items():
         if current != effects_before[effect]:
             raise NotPreloadable(effect)
+
+    if output := stage.files.find_unrepeatable_output():
+        raise NotPreloadable(f"creates {output}")
+    for earlier in earlier_stages:
+        # A fork gets these files only when it reaches the earlier stage.
+        for output in earlier.files.outputs:
+            stage.files.inputs.pop(output, None)
+        # The server itself has changed these since the earlier stage.
+        for output in stage.files.outputs:
+            earlier.files.inputs.pop(output, None)
 
     stage.modules = [name for name in sys.modules if name not in modules]
     stage.written = changes(stage.variables, os.environ.copy())

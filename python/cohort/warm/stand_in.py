@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import _signal
 import _socket
+import _thread
 import os
 import sys
 
@@ -15,22 +16,25 @@ from . import process, wire
 SERVER_TIMEOUT_SECONDS = 20.0
 
 
-def request_warm_start(worker: _socket.socket, worker_address: str, offer: str) -> str:
+def request_warm_start(worker: _socket.socket, worker_address: tuple[str, int], offer: str) -> str:
     """Hands the script over to a fork. Returns only if this process must run the script itself, with the reason."""
-    address, pid, secret = offer.split()
+    address, pid, secret, mode = offer.split()
+    descriptors = process.inherited_descriptors()
     request = {
         "secret": secret,
         "variables": os.environ.copy(),
         "facts": process.launch_settings() | process.sandbox_settings(),
         "tag": process.task_tag(),
-        "worker": (worker_address, os.getppid()),
+        "worker": worker_address,
+        "descriptors": descriptors,
+        "command": sys.orig_argv,
     }
 
     server = None
     try:
         server = wire.connect(address, int(pid))
         server.settimeout(SERVER_TIMEOUT_SECONDS)
-        send_descriptors(server)
+        send_descriptors(server, descriptors)
         wire.send_line(server, wire.pack(request))
 
         response, _, detail = wire.receive_line(server).partition(" ")
@@ -39,7 +43,7 @@ def request_warm_start(worker: _socket.socket, worker_address: str, offer: str) 
         if response == "copy":
             wire.send_line(worker, f"warm {detail}")
             wire.receive_line(worker)
-            mirror_exit(server, int(detail))
+            mirror_exit(server, int(detail), mode, worker_address[1])
         if response != "unsure":
             wire.send_line(worker, "stale")
         return detail
@@ -50,18 +54,32 @@ def request_warm_start(worker: _socket.socket, worker_address: str, offer: str) 
             server.close()
 
 
-def send_descriptors(server: _socket.socket) -> None:
+def send_descriptors(server: _socket.socket, inherited: list[int]) -> None:
     paths = (".", "/proc/self/ns/user", "/proc/self/ns/mnt")
     descriptors = [os.open(path, os.O_PATH if path == "." else os.O_RDONLY) for path in paths]
     try:
-        payload = b"".join(fd.to_bytes(4, sys.byteorder) for fd in (0, 1, 2, *descriptors))
+        payload = b"".join(fd.to_bytes(4, sys.byteorder) for fd in (*descriptors, *inherited))
         server.sendmsg([b"f"], [(_socket.SOL_SOCKET, _socket.SCM_RIGHTS, payload)])
     finally:
         for descriptor in descriptors:
             os.close(descriptor)
 
 
-def mirror_exit(server: _socket.socket, fork_pid: int) -> None:
+def relay_signals(fork_pid: int, worker_pid: int) -> None:
+    """Forwards this process's signals. For SIGKILL, the fork's supervisor sees the connection close."""
+    while True:
+        received = _signal.sigwaitinfo(_signal.valid_signals())
+        # The worker and torchrun signal whole groups. A shell's `kill` means only the script.
+        is_for_group = received.si_pid == worker_pid or (
+            os.getpgrp() == os.getpid() and received.si_pid == os.getppid()
+        )
+        try:
+            os.kill(-fork_pid if is_for_group else fork_pid, received.si_signo)
+        except ProcessLookupError:
+            return
+
+
+def mirror_exit(server: _socket.socket, fork_pid: int, mode: str, worker_pid: int) -> None:
     """Waits for the fork and exits the same way. Never returns, because the worker now treats the fork as the
     script.
     """
@@ -69,7 +87,10 @@ def mirror_exit(server: _socket.socket, fork_pid: int) -> None:
     try:
         # Signals sent to the process group are meant for the script.
         _signal.pthread_sigmask(_signal.SIG_BLOCK, _signal.valid_signals())
-        os.setpgid(0, fork_pid)
+        if mode == "join":
+            os.setpgid(0, fork_pid)
+        else:
+            _thread.start_new_thread(relay_signals, (fork_pid, worker_pid))
         server.settimeout(None)
         wire.send_line(server, "go")
         code = int(wire.receive_line(server))
@@ -81,5 +102,6 @@ def mirror_exit(server: _socket.socket, fork_pid: int) -> None:
             if -code != _signal.SIGKILL:
                 _signal.signal(-code, _signal.SIG_DFL)
             _signal.pthread_sigmask(_signal.SIG_UNBLOCK, [-code])
-            os.kill(os.getpid(), -code)
+            # Signal this thread, so that `relay_signals` cannot take the signal.
+            _signal.raise_signal(-code)
         os._exit(code)

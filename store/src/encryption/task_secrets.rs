@@ -50,6 +50,8 @@ pub fn build_task_secrets(
             secrets.mpi =
                 derive_secret(&stable_key, &format!("mpi {} {generation}", task.workload));
             secrets.app = app_secret(&stable_key, &task.workload, generation);
+            secrets.snapshots =
+                derive_secret(&stable_key, &format!("snapshots {} {created_ms}", task.workload));
 
             let current_task = TaskId { generation, rank: command.rank, ..task.clone() };
             let user = command.user.clone();

@@ -1,101 +1,28 @@
-"""Tests `cohort.torch.Run` without a cluster. Each case forks its ranks, so PyTorch is imported only once.
+"""Tests `cohort.torch.Run` without a cluster.
 
 Usage: cases.py FOLDER [NAME…]
 """
 
 import contextlib
 import copy
-import os
 import signal
-import socket
-import sys
-import traceback
-from pathlib import Path
 
 import torch
-import torch._dynamo
 import train
+from forked import (
+    FOLDER,
+    assert_rejected,
+    assert_succeeds,
+    current_rank,
+    register_case,
+    run_cases,
+    run_ranks,
+)
 from torch import nn
 
 from cohort.torch import Run
 
-FOLDER = Path(sys.argv[1])
-CASES = []
 INPUTS = torch.randn(23, 4, generator=torch.Generator().manual_seed(0), dtype=torch.float64)
-
-
-def run_ranks(function, ranks):
-    """Runs `function` in forked ranks, and returns each rank's exit code and output."""
-    with socket.create_server(("127.0.0.1", 0)) as port_probe:
-        port = port_probe.getsockname()[1]
-
-    children = []
-    for rank in range(ranks):
-        sys.stdout.flush()
-        if (child := os.fork()) == 0:
-            output = os.open(FOLDER / f"rank-{rank}", os.O_WRONLY | os.O_CREAT | os.O_TRUNC)
-            os.dup2(output, 1)
-            os.dup2(output, 2)
-            os.environ.update(
-                RANK=str(rank),
-                WORLD_SIZE=str(ranks),
-                MASTER_ADDR="127.0.0.1",
-                MASTER_PORT=str(port),
-                GLOO_SOCKET_IFNAME="lo",
-            )
-            signal.alarm(120)
-            os._exit(run_with_fast_exit(function))
-        children.append(child)
-
-    codes = [os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) for child in children]
-    return [(code, (FOLDER / f"rank-{rank}").read_text()) for rank, code in enumerate(codes)]
-
-
-def run_with_fast_exit(function):
-    """Runs `function` and the exit handlers, and returns the exit code that Python would use.
-
-    A normal interpreter shutdown takes half a second once PyTorch is imported.
-    """
-    code = 0
-    try:
-        function()
-    except SystemExit as error:
-        code = error.code if isinstance(error.code, int) else print(error.code) or 1
-    except BaseException as error:  # noqa: BLE001
-        sys.last_value = error
-        code = 1
-        traceback.print_exc()
-
-    sys.modules["atexit"]._run_exitfuncs()
-    sys.stdout.flush()
-    return code
-
-
-def assert_succeeds(function, ranks=1):
-    results = run_ranks(function, ranks)
-    assert all(code == 0 for code, _ in results), "\n".join(
-        f"{code}: {text}" for code, text in results
-    )
-    return results[0][1]
-
-
-def assert_rejected(function, expected_message, ranks=1):
-    code, output = run_ranks(function, ranks)[0]
-    last_line = output.splitlines()[-1] if output else ""
-    assert (
-        code == 1
-        and last_line.startswith("error: ")
-        and expected_message in last_line
-        and "Traceback" not in output
-    ), (expected_message, code, output)
-
-
-def register_case(function):
-    CASES.append(function)
-
-
-def current_rank():
-    return int(os.environ["RANK"])
 
 
 def make_small_run(width=4, **options):
@@ -528,7 +455,4 @@ def misuse_gives_a_one_line_error():
         assert_rejected(function, text)
 
 
-for function in CASES:
-    if function.__name__ in sys.argv[2:] or not sys.argv[2:]:
-        function()
-        print("passed:", function.__name__)
+run_cases()

@@ -33,6 +33,8 @@ def accumulation_settings(steps):
 
 def fork_rank(folder, variables, run):
     if child := os.fork():
+        # The group must exist before the parent signals it.
+        os.setpgid(child, child)
         return child
     try:
         os.setpgrp()
@@ -51,6 +53,8 @@ def fork_rank(folder, variables, run):
 
 
 class SimulatedJob:
+    program = staticmethod(getattr(programs, LIBRARY))
+
     def __init__(self, name, recover=True, **settings):
         self.folder = FOLDER / LIBRARY / name
         self.settings = settings
@@ -78,7 +82,9 @@ class SimulatedJob:
         variables = {"COHORT_GENERATION": self.generation, **self.variables}
         if self.recover:
             variables["CLUSTER_CHECKPOINT_DIR"] = self.folder / "checkpoints"
-        with socket.create_server(("127.0.0.1", 0)) as port_probe:
+        with socket.socket() as port_probe:
+            # PyTorch needs the port to be free on every address. The probe does not listen.
+            port_probe.bind(("", 0))
             variables |= {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": port_probe.getsockname()[1]}
         variables |= {"WORLD_SIZE": size, "LOCAL_WORLD_SIZE": size, "GROUP_WORLD_SIZE": 1}
         if size > 1:
@@ -88,7 +94,7 @@ class SimulatedJob:
             if size == 1:
                 del os.environ["LOCAL_RANK"]
             log = programs.TrainingLog(self.folder, {place: (victim, action)})
-            getattr(programs, LIBRARY)(log, **self.settings | settings)
+            self.program(log, **self.settings | settings)
 
         rank_envs = [variables | {"RANK": rank, "LOCAL_RANK": rank} for rank in range(size)]
         exit_codes = dict.fromkeys(fork_rank(self.folder, env, run) for env in rank_envs)
@@ -333,10 +339,16 @@ if not IS_TRAINER:
         a_parent_shell_that_would_exit_first_causes_a_warning,
     ]
 
-if __name__ == "__main__":
+
+def run_cases(cases):
     # Without this, each garbage collection in a child would touch, and so copy, every imported object.
     gc.freeze()
-    for case in CASES:
+    for case in cases:
         if case.__name__.startswith(tuple(sys.argv[3:]) or ""):
             case()
             print(f"passed: {case.__name__}", flush=True)
+    print("all cases passed")
+
+
+if __name__ == "__main__":
+    run_cases(CASES)

@@ -57,6 +57,8 @@ class TrainingLog:
 
         if action == "raise":
             raise RuntimeError("cannot read the data: Connection reset by peer")
+        if action == "notice":
+            return os.kill(os.getpid(), signal.SIGTERM)
         if action == "kill":
             os.kill(os.getpid(), signal.SIGKILL)
         if action == "freeze":

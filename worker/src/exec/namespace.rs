@@ -14,11 +14,13 @@ use std::{fs, io};
 use api::protocol::environment::PRIVATE_WRITES_DIR;
 use nix::errno::Errno;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
-use nix::sched::{CloneFlags, unshare};
+use nix::sched::{CloneFlags, setns, unshare};
 use nix::sys::stat::{Mode, SFlag, mknod};
 use nix::sys::statvfs::{FsFlags, statvfs};
 use nix::sys::wait::{WaitStatus, waitpid};
 use nix::unistd::{ForkResult, fork, getgid, getuid};
+
+use super::warm;
 
 /// Moves this process into its own mount namespace, at most once. If the host does not allow that,
 /// the process is left unchanged.
@@ -47,10 +49,16 @@ pub(crate) fn ensure_entered() -> Result<(), Errno> {
 /// Moves this process into its own mount namespace. An unprivileged user also needs a user
 /// namespace for that. `mapped_ids` is the uid and gid that the program sees as its own.
 pub(super) fn enter(mapped_ids: Option<(u32, u32)>) -> Result<(), Errno> {
-    let user = getuid().as_raw();
-    let group = getgid().as_raw();
-    let (mapped_user, mapped_group) = mapped_ids.unwrap_or((user, group));
+    let current_ids = || (getuid().as_raw(), getgid().as_raw());
+    let (mapped_user, mapped_group) = mapped_ids.unwrap_or_else(current_ids);
+
+    // If this fails, the process is unchanged, and at worst starts cold.
+    let has_joined_server = warm::open_server_namespace()
+        .is_some_and(|namespace| setns(namespace, CloneFlags::CLONE_NEWUSER).is_ok());
+
+    let (user, group) = current_ids();
     let needs_user_namespace = (mapped_user, mapped_group) != (user, group)
+        || (has_joined_server && !warm::is_fork_server())
         || match unshare(CloneFlags::CLONE_NEWNS) {
             Err(Errno::EPERM) => true,
             result => result.map(|()| false)?,

@@ -3,8 +3,13 @@
 use std::collections::BTreeSet;
 use std::fs;
 use std::os::unix::fs::MetadataExt;
+use std::sync::Mutex;
 
+use api::lock;
 use nix::fcntl::OFlag;
+
+/// The parent's and the child's PID of each [`AdoptedChild`].
+static ADOPTIONS: Mutex<BTreeSet<(i32, i32)>> = Mutex::new(BTreeSet::new());
 
 /// The fields of `/proc/PID/stat` for a process or thread.
 #[derive(Clone, Debug)]
@@ -73,6 +78,31 @@ pub(crate) fn ticks_before_now() -> u64 {
     seconds.unwrap_or(0).saturating_sub(1) * 100
 }
 
+/// Makes a process count as another's child until this value is dropped. A warm process works for
+/// its proxy in the task, but the kernel lists it under the fork server.
+pub(crate) struct AdoptedChild {
+    parent: i32,
+    child: i32,
+}
+
+impl AdoptedChild {
+    pub(crate) fn new(parent: i32, child: i32) -> Self {
+        lock(&ADOPTIONS).insert((parent, child));
+        Self { parent, child }
+    }
+}
+
+impl Drop for AdoptedChild {
+    fn drop(&mut self) {
+        lock(&ADOPTIONS).remove(&(self.parent, self.child));
+    }
+}
+
+/// Returns the PID of each [`AdoptedChild`] of a process.
+pub(crate) fn adopted_children(pid: i32) -> Vec<i32> {
+    lock(&ADOPTIONS).iter().filter(|(parent, _)| *parent == pid).map(|(_, child)| *child).collect()
+}
+
 /// Returns a process and all its descendants.
 pub(crate) fn descendants(pid: i32) -> Vec<(i32, ProcessStat)> {
     // Not every kernel has the `children` files. Without them, scan all processes.
@@ -81,7 +111,12 @@ pub(crate) fn descendants(pid: i32) -> Vec<(i32, ProcessStat)> {
 
     let mut tree = Vec::new();
     let mut pending = vec![pid];
+    let mut visited = BTreeSet::new();
     while let Some(pid) = pending.pop() {
+        if !visited.insert(pid) {
+            continue;
+        }
+        pending.extend(adopted_children(pid));
         tree.extend(ProcessStat::read(pid).map(|stat| (pid, stat)));
         pending.extend(
             all_processes.iter().filter(|(_, stat)| stat.parent == pid).map(|(child, _)| *child),

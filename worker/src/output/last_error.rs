@@ -7,10 +7,13 @@ use std::time::{Duration, Instant};
 use api::protocol::session::LogStream;
 use nix::sys::signal::Signal;
 
+use super::hardware_error::{find_hardware_error, without_rank_tag};
 use crate::strip_escapes;
 
 /// If a process keeps running this long after a line, the line is not why it failed.
 const MAX_LINE_AGE: Duration = Duration::from_secs(3);
+/// How long a process may take to exit after a hardware error. NCCL's watchdog waits for a minute.
+const MAX_HARDWARE_ERROR_AGE: Duration = Duration::from_secs(120);
 /// Shells and launchers exit with this plus the number of the signal that ended their child.
 const SIGNAL_EXIT_BASE: i32 = 128;
 
@@ -23,17 +26,23 @@ pub(crate) struct LastError {
     /// Whether the line is an exception under `mpirun`, which is followed by many lines about the
     /// abort.
     is_mpi_exception: bool,
+    /// The latest hardware error. It is rarely the last line, because advice and a launcher's
+    /// summary follow it.
+    hardware_error: Option<(&'static str, Instant)>,
 }
 
 impl LastError {
     pub(crate) fn observe_line(&mut self, stream: LogStream, text: &str, now: Instant) {
         if stream != LogStream::Stderr {
             self.is_outdated |= self.is_old(now);
+            self.forget_survived_hardware_error(now);
             return;
         }
 
         let text = strip_escapes(text);
         let untagged = without_mpi_tag(&text);
+        self.track_hardware_error(untagged.unwrap_or(&*text), now);
+
         let is_mpi_exception = untagged.is_some_and(is_exception);
         // Keep the first MPI exception, since the other processes fail because of it.
         if self.is_mpi_exception && !self.is_old(now) {
@@ -42,9 +51,30 @@ impl LastError {
 
         let text = untagged.unwrap_or(&*text);
         if !text.trim().is_empty() && !is_error_trailer(text) && !is_startup_message(text) {
-            *self =
-                Self { line: Some((text.to_owned(), now)), is_outdated: false, is_mpi_exception };
+            self.line = Some((text.to_owned(), now));
+            self.is_outdated = false;
+            self.is_mpi_exception = is_mpi_exception;
         }
+    }
+
+    fn track_hardware_error(&mut self, line: &str, now: Instant) {
+        if let Some(fault) = find_hardware_error(line) {
+            self.hardware_error = Some((fault, now));
+        } else if is_exception(without_rank_tag(line)) && !is_launcher_exception(line) {
+            self.forget_survived_hardware_error(now);
+        }
+    }
+
+    /// Called when the program shows that it is still working, or fails for another reason.
+    fn forget_survived_hardware_error(&mut self, now: Instant) {
+        self.hardware_error
+            .take_if(|(_, time)| now.saturating_duration_since(*time) > MAX_LINE_AGE);
+    }
+
+    /// Describes the hardware error that preceded the process's exit, if any.
+    pub(crate) fn hardware_error(&self, exited_at: Instant) -> Option<&'static str> {
+        let (fault, time) = self.hardware_error?;
+        (exited_at.saturating_duration_since(time) <= MAX_HARDWARE_ERROR_AGE).then_some(fault)
     }
 
     fn is_old(&self, now: Instant) -> bool {
@@ -86,6 +116,12 @@ fn is_exception(line: &str) -> bool {
     name != "Error"
         && !name.contains(' ')
         && (name.ends_with("Error") || name.ends_with("Exception"))
+}
+
+/// Returns whether an exception only says that a child process has failed.
+fn is_launcher_exception(line: &str) -> bool {
+    let names = ["ChildFailedError", "CalledProcessError", "ProcessExitedException"];
+    names.iter().any(|name| line.contains(name))
 }
 
 /// Returns whether a line only reports how a Python process was started.
@@ -139,6 +175,25 @@ mod tests {
                 last_error.exit_reason(ExitStatus::from_raw(1 << 8), now).as_deref(),
                 Some(error)
             );
+        }
+    }
+
+    #[test]
+    fn a_hardware_error_counts_unless_the_program_has_outlived_it() {
+        let start = Instant::now();
+        for (stream, next_line, seconds, is_cause) in [
+            (LogStream::Stderr, "For debugging consider passing CUDA_LAUNCH_BLOCKING=1", 0, true),
+            (LogStream::Stderr, "RuntimeError: cannot clean up", 1, true),
+            (LogStream::Stderr, "errors.ChildFailedError: ", 30, true),
+            (LogStream::Stderr, "[rank0]: ValueError: mine", 30, false),
+            (LogStream::Stdout, "step 7", 30, false),
+            (LogStream::Stderr, "step 7", 600, false),
+        ] {
+            let now = start + Duration::from_secs(seconds);
+            let mut last_error = LastError::default();
+            last_error.observe_line(LogStream::Stderr, "RuntimeError: GPU is lost", start);
+            last_error.observe_line(stream, next_line, now);
+            assert_eq!(last_error.hardware_error(now).is_some(), is_cause, "{next_line}");
         }
     }
 

@@ -3,6 +3,7 @@
 pub(crate) mod archive;
 pub(crate) mod capture;
 pub(crate) mod flight;
+pub(crate) mod hardware_error;
 pub(crate) mod last_error;
 pub(crate) mod lines;
 pub(crate) mod metrics;

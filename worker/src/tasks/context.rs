@@ -54,6 +54,8 @@ pub(crate) struct WorkerContext {
     pub(crate) spawner: Spawner,
     /// The processes from which Python programs are forked.
     pub(crate) fork_servers: Arc<ForkServers>,
+    /// The checkpoints that this worker holds in memory.
+    pub(crate) snapshots: Arc<crate::snapshots::Snapshots>,
     pub(crate) ledger: Arc<Ledger>,
     pub(crate) spooler: Spooler,
     pub(crate) archive: OutputArchiver,

@@ -104,6 +104,8 @@ struct LedgerState {
     awaits_welcome: bool,
     /// Whether the latest leader's release is recent enough to read merged logs.
     leader_reads_merged_logs: bool,
+    /// The latest leader's compatibility level.
+    leader_level: u32,
 }
 
 /// Whether the leader knows that this worker is leaving or staying.
@@ -269,6 +271,10 @@ impl Ledger {
     /// points of idle replicas.
     pub(crate) fn leader_reads_merged_logs(&self) -> bool {
         lock(&self.inner).leader_reads_merged_logs
+    }
+
+    pub(crate) fn set_leader_level(&self, level: u32) {
+        lock(&self.inner).leader_level = level;
     }
 
     pub(crate) fn set_leader_reads_merged_logs(&self, reads_merged_logs: bool) {
@@ -558,6 +564,7 @@ impl Ledger {
             return Some(WorkerFrame { sequence: inner.sequence, json });
         }
 
+        let leader_level = inner.leader_level;
         let LedgerState { facts, samples, facts_sent, samples_sent, sequence, .. } = &mut *inner;
         let fact = facts.get_mut(*facts_sent);
         let sample = samples.get_mut(*samples_sent);
@@ -569,9 +576,14 @@ impl Ledger {
         let (message, sent_sequence) = match (fact, sample) {
             (Some(fact), _) if fact_first => {
                 *facts_sent += 1;
-                let task = fact.task.clone();
-                let event = fact.event.clone();
-                (WorkerMessage::Task { task, event }, &mut fact.sent_sequence)
+                let message = match fact.event.clone() {
+                    // An earlier leader cannot read the report, and acknowledges this in its place.
+                    TaskEvent::Report { report, .. } if report.level() > leader_level => {
+                        WorkerMessage::Heartbeat
+                    }
+                    event => WorkerMessage::Task { task: fact.task.clone(), event },
+                };
+                (message, &mut fact.sent_sequence)
             }
             (_, Some(queued)) => {
                 *samples_sent += 1;

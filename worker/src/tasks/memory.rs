@@ -6,6 +6,7 @@ use std::time::Duration;
 use api::units::ByteSize;
 use tokio::time::{MissedTickBehavior, interval};
 
+use crate::host::procfs::adopted_children;
 use crate::host::resources::parse_kilobytes;
 use crate::tasks::strays::process_group_members;
 
@@ -31,14 +32,22 @@ pub(crate) async fn wait_until_exceeded(pid: u32, limit: Option<ByteSize>) -> By
 /// Checks RSS first because it is cheap. RSS includes page cache and counts shared memory once per
 /// process, so a value over the limit is confirmed with PSS.
 fn exceeds_limit(group: u32, limit: ByteSize) -> bool {
-    let pids = process_group_members(group);
+    let pids = measured_processes(group);
     let sum = |measure: fn(i32) -> u64| pids.iter().map(|pid| measure(*pid)).sum::<u64>();
     sum(resident_bytes) > limit.0 && sum(unreclaimable_bytes) > limit.0
 }
 
 /// Returns the unreclaimable memory of a process group, in bytes.
 pub(crate) fn group_usage(group: u32) -> u64 {
-    process_group_members(group).into_iter().map(unreclaimable_bytes).sum()
+    measured_processes(group).into_iter().map(unreclaimable_bytes).sum()
+}
+
+/// Returns the members of a group, and of the groups of the warm processes that replace them.
+fn measured_processes(group: u32) -> Vec<i32> {
+    let mut pids = process_group_members(group);
+    let forks = Vec::from_iter(pids.iter().copied().flat_map(adopted_children));
+    pids.extend(forks.into_iter().flat_map(|fork| process_group_members(fork.cast_unsigned())));
+    pids
 }
 
 fn resident_bytes(pid: i32) -> u64 {

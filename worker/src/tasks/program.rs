@@ -14,6 +14,7 @@ mod ranks;
 mod replica;
 mod shell;
 pub(crate) mod standalone;
+mod tensorflow;
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -36,6 +37,7 @@ use crate::provenance::ProvenanceCollector;
 use crate::tasks::app::AppFolder;
 use crate::tasks::context::WorkerContext;
 use crate::tasks::run_folder::FolderLayout;
+use crate::tasks::warm::StandbyRole;
 use crate::tenant::TaskTenancy;
 use crate::tenant::built_in::ConfinementPlan;
 use crate::working::WorkingFolder;
@@ -88,6 +90,7 @@ pub(crate) struct TaskProgram {
     pub(crate) rank: Rank,
     /// Whether this is a standby process, waiting to take a rank.
     pub(crate) is_spare: bool,
+    pub(crate) standby_role: StandbyRole,
     /// Set for a user's command.
     pub(crate) rank_offer: Option<RankOffer>,
 }

@@ -9,6 +9,7 @@
 mod connection;
 mod mapping;
 mod request;
+mod snapshot_requests;
 
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -24,11 +25,12 @@ use tokio::time::timeout;
 use tracing::warn;
 
 use crate::host::cgroup::TaskGroup;
+use crate::snapshots::CommandSnapshots;
 use crate::tasks::context::WorkerContext;
 use crate::tasks::ledger::Ledger;
 use crate::tasks::run_folder::LogNotes;
 
-/// Maximum number of open connections per task. Each process needs two.
+/// Maximum number of open connections per task. Each process needs up to five.
 const MAX_CONNECTIONS: usize = 256;
 /// Maximum bytes of requests and responses that the worker holds per task. Enough for 400,000
 /// tensors.
@@ -50,6 +52,8 @@ struct StagingContext {
     store: Store,
     ledger: Arc<Ledger>,
     notes: LogNotes,
+    /// `None` if this worker keeps no snapshots for the command.
+    snapshots: Option<Arc<CommandSnapshots>>,
     state: Mutex<StagingState>,
     /// The number of unfinished uploads.
     pending_uploads: watch::Sender<usize>,
@@ -87,6 +91,7 @@ impl StagedCheckpoints {
             store: context.folders.stores.for_task(&id),
             ledger: context.ledger.clone(),
             notes: context.folders.notes(&id).unwrap_or_default(),
+            snapshots: context.snapshots.command(&id.workload),
             state: Mutex::new(StagingState {
                 generation,
                 restore: restore_checkpoint,

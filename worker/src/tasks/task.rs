@@ -21,7 +21,7 @@ mod store_wait;
 
 use std::io;
 use std::os::unix::process::ExitStatusExt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::ExitStatus;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
@@ -42,7 +42,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::{info, warn};
 
-use self::exit::{exit_cause, start_failure_cause, truncate_message};
+use self::exit::{exit_cause, read_failure_message, start_failure_cause, truncate_message};
 use self::handle::{LiveTaskState, ORDER_QUEUE_CAPACITY};
 pub(crate) use self::handle::{STOP_TIMEOUT_REASON, TaskHandle};
 use self::launch::build_launch;
@@ -55,7 +55,7 @@ use crate::host::gpu_use::IdleGpuWatcher;
 use crate::host::resources::measurable_gpus;
 use crate::host::usage::UsageMeter;
 use crate::output::capture::OutputCapture;
-use crate::output::metrics::{MetricsCollector, MetricsRecorder, open_regular};
+use crate::output::metrics::{MetricsCollector, MetricsRecorder};
 use crate::provenance::ProvenanceStores;
 use crate::rules::RuleWatcher;
 use crate::tasks::context::WorkerContext;
@@ -173,6 +173,7 @@ impl Task {
         // The log stays open until the process's files and checkpoint are saved.
         let mut log: Option<OutputCapture> = None;
         let is_built_in = self.program.control.is_socket();
+        let is_standby = self.program.standby_role == warm::StandbyRole::Standby;
         let tenancy = self.program.tenancy.as_ref();
         let task_temp_dir = tenancy.and_then(|it| {
             Some(it.jail.as_ref().or(it.built_in_jail.as_ref())?.task_temp_dir(&id))
@@ -204,7 +205,7 @@ impl Task {
                 true => cause != ExitCause::Completed && cause.is_retryable(),
                 false => context.folders.has_lost_process(&id.workload, live_state.generation()),
             };
-            if !will_be_replaced {
+            if !will_be_replaced && !is_standby {
                 let _ = timeout(UPLOAD_TIMEOUT, context.archive.flush(false)).await;
             }
         }
@@ -338,11 +339,7 @@ impl Task {
             None => None,
         };
 
-        let folder = context.folders.folder(&id.workload);
-        let kill_request = self.kill_request.clone();
-        let (process, _fork_server_guard) =
-            warm::spawn(&context.spawner, &context.fork_servers, launch, &folder, kill_request)
-                .await?;
+        let (process, _fork_server_guard) = self.spawn_process(launch).await?;
         let SpawnedProcess {
             pid,
             record,
@@ -473,6 +470,7 @@ impl Task {
         let failure_path = self.program.failure_file.take();
         let failure_message =
             self.file_identity.run(async move { read_failure_message(&failure_path?) }).await;
+        let logged_fault = last_error.as_ref().ok().and_then(|last| last.hardware_error(exited_at));
         let last_error = last_error.ok().and_then(|last| last.exit_reason(status, exited_at));
         let last_error = failure_message
             .filter(|failure_message| !failure_message.is_empty())
@@ -492,6 +490,7 @@ impl Task {
             *damaged = link.staged_checkpoints.get().and_then(StagedCheckpoints::damaged_step);
         }
 
+        self.report_hardware_error(&cause, logged_fault);
         self.report_exit_early(&cause, &capture.recorder);
         // This fails only if the thread that kills the descendants panicked.
         let _ = descendants_killed.await;
@@ -670,19 +669,6 @@ impl Task {
         let can_respond = self.live_state.is_rank() && self.live_state.suspended_pid().is_none();
         can_respond && self.order_sender.try_send(order).is_ok()
     }
-}
-
-/// Reads the failure message that a program wrote to `path`.
-fn read_failure_message(path: &Path) -> Option<String> {
-    // A symlink created inside a container image would resolve to a host file.
-    let file = Some(path).filter(|path| !path.is_symlink()).and_then(open_regular)?;
-    let mut failure_message = Vec::new();
-    // Ignore read errors: the message is optional.
-    let _ = io::Read::read_to_end(
-        &mut io::Read::take(file, MAX_MESSAGE_CHARS as u64),
-        &mut failure_message,
-    );
-    Some(String::from_utf8_lossy(&failure_message).into_owned())
 }
 
 #[cfg(test)]

@@ -4,22 +4,27 @@
 //! Every process starts normally, and its `sitecustomize` connects to the worker and sends these lines:
 //!
 //! ```text
-//! start       the response is `cold [REASON]`, or `fork ADDRESS PID SECRET` naming a fork server
-//! warm PID    after `fork`: this fork is now the program; the response is `go`
-//! stale       after `fork`: the server does not match this process, which starts cold
-//! record HEX  the imports of a cold process so far
-//! ban HEX     an import that must not be preloaded
+//! start PROGRAM  the response is `cold [REASON]`, or `fork ADDRESS PID SECRET MODE` naming a fork server
+//! warm PID       after `fork`: this fork is now the program; the response is `go`
+//! stale          after `fork`: the server does not match this process, which starts cold
+//! record PROGRAM LAUNCH IMPORTS PYTHON   how a cold process was started, and its imports so far
+//! ban PROGRAM HEX                        an import that must not be preloaded
 //! ```
 //!
-//! After `warm`, the original process is only a proxy: it joins the fork's process group and
-//! mirrors its exit.
+//! `PROGRAM` is a number that tells a command's Python programs apart, such as torchrun and its
+//! script. Each has its own server.
+//!
+//! After `warm`, the original process is only a proxy that mirrors the fork's exit. In the mode
+//! `join`, it joins the fork's process group, which the worker signals from then on. In the mode
+//! `relay`, it stays where its parent expects it, and forwards signals.
 
 mod server;
+mod standby;
 
 use std::io;
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::SocketAddr;
-use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use api::random::random_hex;
@@ -27,19 +32,21 @@ use api::spec::command::COLD_VARIABLE;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::watch;
+use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
 pub(crate) use self::server::ForkServers;
-use self::server::{ServerEndpoint, ServerLaunchSpec, ServerLease};
+use self::server::{ProgramId, ServerEndpoint, ServerLaunchSpec, ServerLease};
+pub(crate) use self::standby::StandbyRole;
 use crate::exec::ExecPlan;
+use crate::exec::warm::{SERVER_VARIABLE, STANDBY_MODE, WARM_VARIABLE};
 use crate::host::cgroup::TaskGroup;
-use crate::host::procfs::ProcessStat;
+use crate::host::procfs::{AdoptedChild, ProcessStat, descendants};
 use crate::tasks::process::{LaunchSpec, SpawnedProcess, Spawner};
+use crate::tasks::run_folder::RunFolders;
 use crate::tasks::strays::RankRecord;
 
-/// Selects the mode of `sitecustomize`: `ask ADDRESS`, `serve ADDRESS` or `cold REASON`.
-const WARM_VARIABLE: &str = "COHORT_WARM";
 /// Lines can be long, because a `record` message includes the process's environment.
 const MAX_LINE_BYTES: u64 = 1 << 20;
 /// How long a process may take to fetch its data and be forked. Its output is not read during this
@@ -51,56 +58,94 @@ const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Keeps the task that serves a process's warm-start messages alive.
 pub(crate) type ListenerGuard = Option<AbortOnDropHandle<()>>;
 
-/// Starts a task's process, warm if possible. `folder` is the command's run folder.
+/// A fork whose proxy is waiting for `go`. Without that line, the proxy starts cold.
+struct PendingFork {
+    proxy: PeerConnection,
+    pid: u32,
+    start_ticks: u64,
+}
+
+/// Starts a task's process, warm if possible. A standby calls `report_ready` once its fork
+/// servers have finished their imports.
 pub(crate) async fn spawn(
     spawner: &Spawner,
     servers: &ForkServers,
+    folders: &RunFolders,
     mut launch: LaunchSpec,
-    folder: &Path,
-    mut kill_request: watch::Receiver<Option<String>>,
+    role: StandbyRole,
+    report_ready: impl FnOnce() + Send + 'static,
+    kill_request: watch::Receiver<Option<String>>,
 ) -> io::Result<(SpawnedProcess, ListenerGuard)> {
-    let Some((listener, plan)) = offer_warm_start(&mut launch) else {
+    let mut offer = offer_warm_start(&mut launch);
+    let is_standby = role == StandbyRole::Standby;
+    if is_standby {
+        let plan = serde_json::from_slice(&launch.input)?;
+        // A standby must not contact the running processes.
+        let mut plan = ExecPlan { mpi: None, network: None, ..plan };
+        set_variable(&mut launch, &mut plan, WARM_VARIABLE, STANDBY_MODE.into());
+        offer = offer.map(|(listener, _)| (listener, plan));
+    }
+    let Some((listener, mut plan)) = offer else {
         return Ok((spawner.spawn(launch).await?, None));
     };
 
     let task = launch.task.clone();
     let cgroup = launch.cgroup.clone();
-    // Forks belong to their tasks and outlive the server.
-    let server_launch = LaunchSpec { owns_descendants: false, ..launch.clone() };
-    let server = servers.acquire(
-        &task,
-        ServerLaunchSpec::new(spawner.clone(), &server_launch, plan, &folder.join("warm")),
-    );
-
-    let mut process = spawner.spawn(launch).await?;
-    if let Some(endpoint) = server.ready_endpoint() {
-        let pid = process.pid.cast_signed();
-        let process_exit = async {
-            while ProcessStat::read(pid).is_some_and(|stat| stat.is_alive()) {
-                sleep(EXIT_POLL_INTERVAL).await;
-            }
-        };
-        let fork_result = tokio::select! {
-            fork_result = timeout(FORK_TIMEOUT, request_fork(&listener, process.pid, &endpoint, &server)) => {
-                fork_result.ok().and_then(Result::ok).flatten()
-            }
-            () = process_exit => None,
-            _ = async { kill_request.wait_for(Option::is_some).await.is_ok() } => None,
-        };
-
-        // Unless it receives `go`, the process starts cold.
-        if let Some((mut peer, pid, start_ticks)) = fork_result
-            && let Ok(record) =
-                RankRecord::for_child(&task, pid, process.guard.0.descendants.clone())
-        {
-            adopt_fork(&mut process, pid, start_ticks, record, &cgroup)?;
-            // A failed write means that the process has exited, and its task finishes normally.
-            let _ = peer.send_line("go").await;
-        }
+    let folder = folders.folder(&task.workload).join("warm");
+    let launch_spec = ServerLaunchSpec::new(spawner.clone(), &launch, plan.clone(), folder);
+    let lease = Arc::new(servers.acquire(&task, launch_spec));
+    if has_own_mounts(&plan) {
+        set_variable(&mut launch, &mut plan, SERVER_VARIABLE, lease.running_server());
     }
 
-    let listener_task = tokio::spawn(serve_process(listener, process.pid, server));
+    let mut process = spawner.spawn(launch).await?;
+    // Other commands may print a lot before Python starts, so their output must be read meanwhile.
+    let starts_python_at_once = !is_standby && !has_own_mounts(&plan) && runs_python(&plan.argv);
+    if starts_python_at_once
+        && lease.has_ready_server()
+        && let Some(mut fork) = wait_for_fork(&listener, process.pid, &lease, kill_request).await
+        && let Ok(record) =
+            RankRecord::for_child(&task, fork.pid, process.guard.0.descendants.clone())
+    {
+        adopt_fork(&mut process, fork.pid, fork.start_ticks, record, &cgroup)?;
+        // A failed write means that the process has exited, and its task finishes normally.
+        let _ = fork.proxy.send_line("go").await;
+    }
+
+    let main_pid = process.pid;
+    let store = folders.stores.for_task(&task);
+    let listener_task = tokio::spawn(async move {
+        tokio::select! {
+            () = serve_processes(listener, main_pid, &lease, cgroup) => {}
+            never = role.run(&store, &lease, report_ready) => match never {},
+        }
+    });
     Ok((process, Some(AbortOnDropHandle::new(listener_task))))
+}
+
+/// Waits until the task's main process has been forked. Returns `None` if it starts cold.
+async fn wait_for_fork(
+    listener: &UnixListener,
+    pid: u32,
+    lease: &ServerLease,
+    mut kill_request: watch::Receiver<Option<String>>,
+) -> Option<PendingFork> {
+    let fork = async {
+        let mut peer = PeerConnection::accept(listener, |peer| peer == pid).await.ok()?;
+        let (_, program) = peer.read_message().await.ok()?;
+        request_fork(peer, &program, "join", lease).await
+    };
+    let process_exit = async {
+        while ProcessStat::read(pid.cast_signed()).is_some_and(|stat| stat.is_alive()) {
+            sleep(EXIT_POLL_INTERVAL).await;
+        }
+    };
+
+    tokio::select! {
+        fork = timeout(FORK_TIMEOUT, fork) => fork.ok().flatten(),
+        () = process_exit => None,
+        _ = async { kill_request.wait_for(Option::is_some).await.is_ok() } => None,
+    }
 }
 
 /// Gives a user program the address for requesting a warm start, or the reason why it must start
@@ -117,37 +162,50 @@ fn offer_warm_start(launch: &mut LaunchSpec) -> Option<(UnixListener, ExecPlan)>
     if let Some(reason) = cold_start_reason(&plan) {
         // Generation 1 is the first start, which is always cold and needs no explanation.
         if launch.task.generation.0 > 1 {
-            set_warm_variable(launch, &mut plan, format!("cold {reason}"));
+            set_variable(launch, &mut plan, WARM_VARIABLE, format!("cold {reason}"));
         }
         return None;
     }
 
     let (listener, address) = bind_abstract_socket().ok()?;
-    set_warm_variable(launch, &mut plan, format!("ask {address}"));
+    set_variable(launch, &mut plan, WARM_VARIABLE, format!("ask {address} {}", std::process::id()));
     Some((listener, plan))
 }
 
-/// Returns the reason why a fork cannot replace this process, if any.
+/// Returns the reason why a fork cannot replace this command's processes, if any.
 fn cold_start_reason(plan: &ExecPlan) -> Option<&'static str> {
-    if plan.container.is_some() {
-        Some("each start has its own copy of the image")
-    } else if plan.opt_ml.is_some() {
-        Some("each start has its own /opt/ml")
+    // Images and SageMaker's toolkits reach the script through entry points of their own.
+    let may_run_python =
+        has_own_mounts(plan) || runs_python(&plan.argv) || runs_torchrun(&plan.argv);
+
+    if plan.container.is_some() && plan.python.is_some() {
+        Some("each start installs its requirements in the image")
+    } else if plan.opt_ml.as_ref().is_some_and(|opt_ml| opt_ml.processing.is_some()) {
+        Some("it is a processing job")
     } else if plan.network.is_some() {
         Some("each start has its own network")
-    } else if !plan.streaming.channels.is_empty() {
+    } else if !plan.streaming.channels.is_empty() || plan.streaming.server.is_some() {
         Some("each start has its own mount of the streamed data")
     } else if plan.working_overlay.is_some() {
         Some("each start has its own working folder; --shared-folder allows a warm start")
-    } else if !runs_python(&plan.argv) {
-        Some("the command is not `python SCRIPT` or `python -m MODULE`, or it is a launcher")
+    } else if !may_run_python || plan.mpi.is_some() || plan.notebook.is_some() {
+        Some("the command is not `python SCRIPT`, `python -m MODULE` or `torchrun`")
     } else {
         None
     }
 }
 
+/// Returns whether each process mounts an image or an `/opt/ml` of its own.
+fn has_own_mounts(plan: &ExecPlan) -> bool {
+    plan.container.is_some() || plan.opt_ml.is_some()
+}
+
+fn runs_torchrun(argv: &[String]) -> bool {
+    argv.first().is_some_and(|path| path.rsplit('/').next() == Some("torchrun"))
+}
+
 /// Returns whether `argv` starts a Python interpreter that loads `sitecustomize` and runs the
-/// program without a launcher.
+/// program itself or through torchrun.
 fn runs_python(argv: &[String]) -> bool {
     let mut args = argv.iter().map(String::as_str);
     let version_suffix =
@@ -167,7 +225,7 @@ fn runs_python(argv: &[String]) -> bool {
             Some(("W" | "X", _)) => {}
             Some(("m", module)) => {
                 let module = if module.is_empty() { args.next() } else { Some(module) };
-                let launchers = ["torch.distributed.", "accelerate.", "deepspeed."];
+                let launchers = ["accelerate.", "deepspeed."];
                 return module
                     .is_some_and(|it| !launchers.iter().any(|prefix| it.starts_with(prefix)));
             }
@@ -177,48 +235,52 @@ fn runs_python(argv: &[String]) -> bool {
     false
 }
 
-/// Sets [`WARM_VARIABLE`] in the program's environment.
-fn set_warm_variable(launch: &mut LaunchSpec, plan: &mut ExecPlan, value: String) {
+/// Sets a variable for `cluster exec` and for the program.
+fn set_variable(launch: &mut LaunchSpec, plan: &mut ExecPlan, name: &str, value: String) {
     if let Some(container) = &mut plan.container {
-        container.environment.insert(WARM_VARIABLE.into(), value.clone());
+        container.environment.insert(name.into(), value.clone());
     }
     match plan.confinement {
-        Some(_) => plan.environment.insert(WARM_VARIABLE.into(), value),
-        None => launch.environment.insert(WARM_VARIABLE.into(), value),
+        Some(_) => plan.environment.insert(name.into(), value),
+        None => launch.environment.insert(name.into(), value),
     };
 
     // Cannot fail, because all keys are strings.
     launch.input = serde_json::to_vec(plan).unwrap_or_default();
 }
 
-/// Directs a process to the fork server. Returns the connection, and the fork's PID and
-/// `start_ticks`.
+/// Responds to `start`: directs the process to its fork server, or tells it to start cold.
 async fn request_fork(
-    listener: &UnixListener,
-    pid: u32,
-    endpoint: &ServerEndpoint,
-    server: &ServerLease,
-) -> io::Result<Option<(PeerConnection, u32, u64)>> {
-    let mut peer = PeerConnection::accept(listener, pid).await?;
-    peer.read_message().await?;
-    peer.send_line(&format!("fork {} {} {}", endpoint.address, endpoint.pid, endpoint.secret))
-        .await?;
-    let (command, payload) = peer.read_message().await?;
+    mut peer: PeerConnection,
+    program: &str,
+    mode: &str,
+    lease: &ServerLease,
+) -> Option<PendingFork> {
+    let program: ProgramId = program.parse().ok()?;
+    let endpoint = match lease.ready_endpoint(program) {
+        Ok(endpoint) => endpoint,
+        Err(reason) => {
+            peer.send_line(&format!("cold {reason}")).await.ok()?;
+            return None;
+        }
+    };
+
+    let ServerEndpoint { address, pid: server_pid, secret, .. } = &endpoint;
+    peer.send_line(&format!("fork {address} {server_pid} {secret} {mode}")).await.ok()?;
+    let (command, payload) = peer.read_message().await.ok()?;
     if command == "stale" {
-        server.invalidate(endpoint);
+        lease.invalidate(program, &endpoint);
     }
 
     // The worker will signal this process group, so verify that it came from the server. The server
     // forks twice, so the program must be its grandchild.
-    let verify_fork = |pid: u32| {
-        let fork_stat =
-            ProcessStat::read(pid.cast_signed()).filter(|stat| stat.group == pid.cast_signed())?;
-        let parent_stat = ProcessStat::read(fork_stat.parent)
-            .filter(|stat| stat.parent == endpoint.pid.cast_signed())?;
-        let is_server = ProcessStat::read(parent_stat.parent)?.start_ticks == endpoint.start_ticks;
-        is_server.then_some((peer, pid, fork_stat.start_ticks))
-    };
-    Ok(payload.parse().ok().and_then(verify_fork))
+    let pid: u32 = payload.parse().ok()?;
+    let fork_stat =
+        ProcessStat::read(pid.cast_signed()).filter(|stat| stat.group == pid.cast_signed())?;
+    let parent_stat = ProcessStat::read(fork_stat.parent)
+        .filter(|stat| stat.parent == server_pid.cast_signed())?;
+    let is_server = ProcessStat::read(parent_stat.parent)?.start_ticks == endpoint.start_ticks;
+    is_server.then_some(PendingFork { proxy: peer, pid, start_ticks: fork_stat.start_ticks })
 }
 
 /// Makes the fork the process that the worker limits, monitors and signals.
@@ -237,16 +299,48 @@ fn adopt_fork(
     Ok(())
 }
 
-/// Handles messages from a running process, which reconnects for each line.
-async fn serve_process(listener: UnixListener, pid: u32, server: ServerLease) {
-    while let Ok(mut peer) = PeerConnection::accept(&listener, pid).await {
-        let Ok((command, payload)) = peer.read_message().await else { continue };
+/// Handles messages from a task's running processes, which reconnect for each line.
+async fn serve_processes(
+    listener: UnixListener,
+    main_pid: u32,
+    lease: &Arc<ServerLease>,
+    cgroup: TaskGroup,
+) {
+    let is_in_task = |pid: u32| {
+        pid == main_pid
+            || descendants(main_pid.cast_signed()).iter().any(|it| it.0 == pid.cast_signed())
+    };
+    let mut starts = JoinSet::new();
+
+    while let Ok(mut peer) = PeerConnection::accept(&listener, is_in_task).await {
+        while starts.try_join_next().is_some() {}
+
+        let message = timeout(FORK_TIMEOUT, peer.read_message()).await;
+        let Ok(Ok((command, payload))) = message else { continue };
         match command.as_str() {
-            "start" => drop(peer.send_line(&format!("cold {}", server.cold_start_reason())).await),
-            "record" => server.record(payload),
-            "ban" => server.ban(payload),
+            "start" => {
+                starts.spawn(start_behind_relay(peer, payload, Arc::clone(lease), cgroup.clone()));
+            }
+            "record" => lease.record(Some(peer.pid), &payload),
+            "ban" => lease.ban(&payload),
             _ => {}
         }
+    }
+}
+
+/// Starts a fork in the mode `relay`. While its proxy lives, it is measured as the proxy's child.
+async fn start_behind_relay(
+    peer: PeerConnection,
+    program: String,
+    lease: Arc<ServerLease>,
+    cgroup: TaskGroup,
+) {
+    let Some(mut fork) = request_fork(peer, &program, "relay", &lease).await else { return };
+    let _adopted = AdoptedChild::new(fork.proxy.pid.cast_signed(), fork.pid.cast_signed());
+
+    if cgroup.add_process_tree(fork.pid).is_ok() && fork.proxy.send_line("go").await.is_ok() {
+        // The proxy sends nothing more, so this returns when it exits.
+        let _ = fork.proxy.read_message().await;
     }
 }
 
@@ -261,19 +355,24 @@ fn bind_abstract_socket() -> io::Result<(UnixListener, String)> {
 
 /// A line-based connection to a Python process.
 struct PeerConnection {
+    pid: u32,
     stream: BufReader<UnixStream>,
     /// The partial line received so far.
     line: Vec<u8>,
 }
 
 impl PeerConnection {
-    /// Accepts a connection from `pid`. Others are dropped, because any process can connect to an
-    /// abstract address.
-    async fn accept(listener: &UnixListener, pid: u32) -> io::Result<Self> {
+    /// Accepts a connection from an expected PID. Others are dropped, because any process can
+    /// connect to an abstract address.
+    async fn accept(
+        listener: &UnixListener,
+        is_expected: impl Fn(u32) -> bool,
+    ) -> io::Result<Self> {
         loop {
             let (stream, _) = listener.accept().await?;
-            if stream.peer_cred().is_ok_and(|peer| peer.pid() == Some(pid.cast_signed())) {
-                return Ok(Self { stream: BufReader::new(stream), line: Vec::new() });
+            let pid = stream.peer_cred().ok().and_then(|peer| peer.pid()).map(i32::cast_unsigned);
+            if let Some(pid) = pid.filter(|pid| is_expected(*pid)) {
+                return Ok(Self { pid, stream: BufReader::new(stream), line: Vec::new() });
             }
         }
     }

@@ -26,6 +26,7 @@ use crate::protocol::events::{CheckpointInfo, Evaluation, ModelArtifact, StepMet
 use crate::protocol::tenant::AccessScope;
 use crate::provenance::Provenance;
 use crate::rules::{Milestone, RuleVerdict};
+use crate::spec::command::CommandSpec;
 use crate::spec::transform::TransformProgress;
 use crate::tracking::Dataset;
 
@@ -84,6 +85,9 @@ pub enum RankOrder {
         /// Whether the ranks also write the model of that step.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         with_model: bool,
+        /// Whether another process of the command has failed, so that no collective can finish.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        peer_failed: bool,
     },
     /// Respond at once with a [`RankReport::Flight`], whatever the training loop is doing.
     Flight {
@@ -99,7 +103,7 @@ pub enum RankOrder {
 impl RankOrder {
     /// Creates an order to stop without writing a model.
     pub fn stop(reason: impl Into<String>) -> Self {
-        Self::Stop { reason: reason.into(), with_model: false }
+        Self::Stop { reason: reason.into(), with_model: false, peer_failed: false }
     }
 }
 
@@ -208,6 +212,17 @@ pub enum RankReport {
     /// A command's program has saved a checkpoint file in this generation, as detected by its
     /// worker.
     Progressed,
+    /// The process counts with which a command's program can keep its global batch.
+    FittingSizes {
+        /// The counts. An empty list allows any.
+        sizes: Vec<u32>,
+    },
+    /// The worker has found that a command's process is ending because of its host's hardware. Sent
+    /// before the exit.
+    HardwareError {
+        /// The error.
+        message: String,
+    },
     /// The training loop in a command's program has ended on all ranks. The process keeps running,
     /// but is no longer managed as a rank.
     Released {
@@ -267,6 +282,17 @@ impl RankReport {
     /// Like [`Self::BUSY_WITH_STORE`], for a program that waits for streamed input. That wait does
     /// not suspend time limits, because it keeps no results from being saved.
     pub const BUSY_WITH_INPUT: &str = "the store to send data";
+
+    /// Returns the compatibility level that a leader needs to read this report. A leader with a
+    /// lower level would close the session.
+    pub fn level(&self) -> u32 {
+        match self {
+            Self::FittingSizes { .. } | Self::HardwareError { .. } => {
+                CommandSpec::SHARDED_RECOVERY_LEVEL
+            }
+            _ => 0,
+        }
+    }
 
     /// Creates the report that a task repeats every second while it waits for the store. The task
     /// does not time out while these reports arrive.

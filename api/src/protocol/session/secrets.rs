@@ -29,11 +29,18 @@ pub struct TaskSecrets {
     pub app: Secret,
     /// The task's credentials for the MLflow API.
     pub tracking: Secret,
+    /// Authenticates the workers that exchange a command's in-memory checkpoints. It is the same in
+    /// all generations, and programs never see it. Empty if the leader runs an earlier release.
+    #[serde(default = "empty_secret")]
+    pub snapshots: Secret,
+}
+
+fn empty_secret() -> Secret {
+    Secret::new("")
 }
 
 impl Default for TaskSecrets {
     fn default() -> Self {
-        let empty_secret = || Secret::new("");
         Self {
             variables: BTreeMap::new(),
             credential_id: String::new(),
@@ -42,6 +49,7 @@ impl Default for TaskSecrets {
             mpi: empty_secret(),
             app: empty_secret(),
             tracking: empty_secret(),
+            snapshots: empty_secret(),
         }
     }
 }

@@ -567,6 +567,11 @@ impl Leader {
         status.failures = 0;
         status.flat_collectives = false;
         status.retries_used = 0;
+        // The user may have changed the program.
+        status.fitting_sizes.clear();
+        if kind == KIND_COMMAND {
+            status.generation_at_resume = status.generation;
+        }
         status.stop_requested = false;
         status.pending_failure = None;
         status.ended_ms = None;

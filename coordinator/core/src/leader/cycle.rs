@@ -24,6 +24,7 @@ use super::free_resources::{self, FreeResources, FreeResourcesByWorker, place_ga
 use super::index::Workload;
 use super::preempt::{PreemptionRequest, PreemptionVictim};
 use super::queue::{ClusterCapacity, QueuedWorkload, TaskFitCache};
+use super::replica_groups::build_grouped_gang;
 use super::resource_request::ResourceRequest;
 use super::shares::{RunningWorkload, describe_quota_wait};
 use super::usage::UsageTracker;
@@ -386,7 +387,16 @@ impl<'a> SchedulingCycle<'a> {
         let max_tasks =
             if matches!(workload.spec, WorkloadSpec::Replicas(_)) { min_tasks } else { max_tasks };
         let tasks = max_tasks.min(quota_limit).min(task_limits.values().sum()).max(min_tasks);
+        let tasks = workload.largest_size_up_to(tasks);
         let mut gang = place_gang(&task_limits, tasks)?;
+
+        if workload.group_size() > 1 {
+            gang = build_grouped_gang(&[], &task_limits, gang.len(), workload.group_size());
+        } else if let Some(warm_gang) =
+            self.leader.place_on_warm_workers(workload, &task_limits, tasks)
+        {
+            gang = warm_gang;
+        }
 
         if let Some(size) = workload.preferred_instance_size() {
             let quota = self.leader.scheduler.quota(workload.project());
@@ -452,7 +462,14 @@ impl<'a> SchedulingCycle<'a> {
 impl Leader {
     /// Returns a description such as "needs 2 slots with 1 GPU".
     pub(super) fn describe_requirements(&self, workload: &Workload) -> String {
-        format!("needs {}", self.describe_slots(workload, workload.task_count_range().0))
+        let min_tasks = workload.task_count_range().0;
+        let slots = self.describe_slots(workload, min_tasks);
+        match &workload.spec {
+            WorkloadSpec::Command(spec) if min_tasks > spec.ranks.min() => {
+                format!("needs {slots} to keep its global batch")
+            }
+            _ => format!("needs {slots}"),
+        }
     }
 
     /// Returns why a workload cannot start yet, regardless of free resources.

@@ -212,7 +212,8 @@ impl Leader {
         let generation = workload.generation().next();
         let reason = workload.describe_start(&gang);
         let mut record = self.record_with_current_usage(workload);
-        self.gangs.begin_generation(id.clone(), Gang::new(generation, Some(self.now)));
+        let new_gang = Gang::new(generation, Some(self.now)).with_workers(&gang);
+        self.gangs.begin_generation(id.clone(), new_gang);
 
         let status = &mut record.status;
         status.restarts += u64::from(status.generation > Generation(0));
@@ -384,13 +385,13 @@ impl Leader {
         // model and must not be killed.
         let is_library_algorithm = matches!(&workload.spec, WorkloadSpec::Command(command)
             if command.module().is_some_and(|name| name.starts_with("algorithms.")));
-        let exited_on_sigterm = is_library_algorithm
-            && failure.as_ref().is_some_and(|failure| {
-                matches!(
-                    failure.cause,
-                    ExitCause::Signal { signal: 15, .. } | ExitCause::Code { code: 143, .. }
-                )
-            });
+        // The same holds for a program whose processes each save a shard of its checkpoint.
+        let saves_shards = !workload.is_process_group() && workload.status.checkpoint.is_some();
+        let exited_on_sigterm = failure.as_ref().is_some_and(|failure| match failure.cause {
+            ExitCause::Signal { signal: 15, .. } => is_library_algorithm,
+            ExitCause::Code { code: 143, .. } => is_library_algorithm || saves_shards,
+            _ => false,
+        });
         let failure = failure.filter(|_| !exited_on_sigterm);
 
         if !presence.is_empty() || is_saving {
@@ -448,7 +449,8 @@ impl Leader {
         let with_model = matches!(&workload.spec, WorkloadSpec::Job(job) if job.requested.is_some())
             && workload.status.pending_failure.is_none();
         let reason = failure_or_limit.unwrap_or_else(|| default_reason.to_owned());
-        self.broadcast_stop(draft, workload, &RankOrder::Stop { reason, with_model });
+        let order = RankOrder::Stop { reason, with_model, peer_failed: false };
+        self.broadcast_stop(draft, workload, &order);
     }
 
     /// Orders every running task of the current generation to stop, once per worker session.
@@ -461,7 +463,7 @@ impl Leader {
         self.broadcast_stop(draft, workload, &RankOrder::stop(reason));
     }
 
-    fn broadcast_stop(
+    pub(super) fn broadcast_stop(
         &mut self,
         draft: &mut DecisionBuilder,
         workload: &Workload,
@@ -469,6 +471,10 @@ impl Leader {
     ) {
         if let Some(gang) = self.gangs.get_mut(&workload.id) {
             gang.is_stop_ordered = true;
+            if !workload.is_process_group() {
+                // Standbys have nothing to save. Once they are off the list, they are killed.
+                gang.spares.clear();
+            }
         }
         self.workers.stop_workload(draft, workload, order);
     }

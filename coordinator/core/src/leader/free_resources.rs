@@ -4,7 +4,7 @@
 //! Each task occupies one slot. A worker may also have endpoint slots, which are reserved for small
 //! replicas and apps (such as notebooks).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use api::ids::{Name, Rank, TaskId};
@@ -432,6 +432,11 @@ impl Leader {
     fn expected_workers(&self) -> impl Iterator<Item = &Worker> {
         self.workers.values().filter(|it| !it.is_lost && !it.is_leaving && !it.health.has_failed())
     }
+}
+
+/// Returns the lowest number that is not in use.
+pub(super) fn lowest_unused(used_numbers: &BTreeSet<u32>) -> u32 {
+    (0..).find(|number| !used_numbers.contains(number)).unwrap_or(u32::MAX)
 }
 
 /// Places `ranks` on workers with free slots, or returns `None` if they do not all fit.

@@ -6,6 +6,7 @@
 //! reports.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 
 use api::ids::{Generation, Name, Rank, Step, TaskId};
 use api::protocol::session::{ExitCause, SetupFailure, StopCause};
@@ -48,6 +49,10 @@ pub(super) struct SpareProcess {
     pub(super) is_ready: bool,
     /// The error that the process reported, if any.
     pub(super) error: Option<String>,
+    /// Where the spare's replica group meets, which also identifies that group.
+    pub(super) group_address: Option<SocketAddr>,
+    /// The spare's position in its replica group.
+    pub(super) group_position: usize,
 }
 
 /// A task's exit, its failure report, or both.
@@ -61,6 +66,10 @@ pub(super) struct TaskOutcome {
     pub(super) exit: Option<ExitCause>,
     /// Whether the task held the job's training state.
     pub(super) held_state: bool,
+    /// Whether the task was lost to a hardware error.
+    pub(super) is_hardware_error: bool,
+    /// Whether the leader ended the task because another process of its replica group was gone.
+    pub(super) has_lost_group: bool,
 }
 
 impl TaskOutcome {
@@ -158,7 +167,7 @@ pub(super) struct Gang {
     /// Ranks whose start order was lost when a worker session closed.
     pub(super) lost_starts: BTreeSet<Rank>,
     /// Ranks on workers that are leaving the cluster. Their exits never count as failures.
-    leaving_ranks: BTreeMap<Rank, Name>,
+    pub(super) leaving_ranks: BTreeMap<Rank, Name>,
     /// Whether the gang is being preempted. If so, a task that does not exit in time is not counted
     /// as a failure.
     pub(super) is_preempted: bool,
@@ -168,6 +177,12 @@ pub(super) struct Gang {
     pub(super) stop_cause: Option<StopCause>,
     /// Processes that may become ranks of the next generation.
     pub(super) spares: Vec<SpareProcess>,
+    /// Whether a command's program has saved anything in this generation.
+    pub(super) has_saved: bool,
+    /// The workers of this generation's processes and spares.
+    pub(super) warm_workers: BTreeSet<Name>,
+    /// The workers of this and earlier generations, as far as this leader knows them.
+    pub(super) used_workers: BTreeSet<Name>,
     /// Why the ranks were asked to leave their process group between steps, if they were.
     pub(super) pause_reason: Option<String>,
     /// Workers that the job currently avoids.
@@ -185,6 +200,13 @@ pub(super) struct Gang {
 impl Gang {
     pub(super) fn new(generation: Generation, placed_at: Option<Millis>) -> Self {
         Self { generation, placed_at, ..Self::default() }
+    }
+
+    /// Remembers the workers of this generation's processes.
+    pub(super) fn with_workers(mut self, placements: &[Placement]) -> Self {
+        self.warm_workers = placements.iter().map(|placement| placement.worker.clone()).collect();
+        self.used_workers.clone_from(&self.warm_workers);
+        self
     }
 
     /// Returns the start times of pending waits. They are shifted after a leader pause, so that no
@@ -231,6 +253,11 @@ impl Gang {
         self.outcomes.iter().filter(|outcome| !outcome.is_alive()).map(|outcome| outcome.rank)
     }
 
+    /// Returns whether a process has died from an outside cause, even on a leaving worker.
+    pub(super) fn has_lost_process(&self) -> bool {
+        self.outcomes.iter().filter_map(|outcome| outcome.exit.as_ref()).any(is_external_cause)
+    }
+
     /// Returns whether any rank is alive and waiting for the next generation.
     pub(super) fn has_waiting_rank(&self) -> bool {
         self.outcomes.iter().any(TaskOutcome::is_alive)
@@ -274,11 +301,12 @@ impl Gang {
 
     /// Returns whether an outcome is only a side effect of preemption or of a worker leaving. This
     /// covers ranks on that worker, ranks that blame them, and every rank once the gang has saved
-    /// its state after a stop order.
+    /// its state after a stop order. The remaining ranks of a broken replica group count too.
     fn is_expected_exit(&self, outcome: &TaskOutcome) -> bool {
         // A non-retryable failure counts even if it blames a leaving rank.
         let is_permanent = outcome.report.as_ref().is_some_and(|report| !report.retryable);
         self.is_leaving(outcome.rank)
+            || outcome.has_lost_group
             || !is_permanent
                 && outcome.blamed_rank().is_some_and(|blamed_rank| self.is_leaving(blamed_rank))
             || !is_permanent && self.is_preempted
@@ -338,6 +366,8 @@ impl Gang {
                     report,
                     exit,
                     held_state: false,
+                    is_hardware_error: false,
+                    has_lost_group: false,
                 });
                 self.outcomes.len() - 1
             });
@@ -349,6 +379,14 @@ impl Gang {
         self.get_or_insert_outcome(rank, worker, now)
             .exit
             .get_or_insert_with(|| truncate_cause_message(cause));
+    }
+
+    /// Records that a rank must end with its replica group, which is not a failure of its own.
+    pub(super) fn record_group_loss(&mut self, placement: &Placement, now: Millis) {
+        let outcome = self.get_or_insert_outcome(placement.rank, &placement.worker, now);
+        let reason = "its replica group has lost a process".to_owned();
+        outcome.exit = Some(ExitCause::Killed { reason });
+        outcome.has_lost_group = true;
     }
 
     /// Records a task's report that it cannot continue. Only an inferred report is overwritten.
@@ -502,6 +540,11 @@ impl Gang {
             time_ms: outcome.observed_at.0,
         }
     }
+}
+
+/// Returns whether the process died from an outside cause: a lost worker or SIGKILL.
+pub(super) fn is_external_cause(cause: &ExitCause) -> bool {
+    matches!(cause, ExitCause::WorkerLost { .. } | ExitCause::Signal { signal: 9, .. })
 }
 
 fn truncate_cause_message(mut cause: ExitCause) -> ExitCause {

@@ -32,7 +32,10 @@ impl GangTracker {
     pub(super) fn new(index: &WorkloadIndex) -> Self {
         let gangs = index
             .live()
-            .map(|workload| (workload.id.clone(), Gang::new(workload.generation(), None)))
+            .map(|workload| {
+                let gang = Gang::new(workload.generation(), None).with_workers(workload.gang());
+                (workload.id.clone(), gang)
+            })
             .collect();
         Self { gangs, deferred_history: BTreeMap::new() }
     }
@@ -46,7 +49,10 @@ impl GangTracker {
     }
 
     /// Installs the gang of a generation that this leader has placed. Returns the previous gang.
-    pub(super) fn begin_generation(&mut self, id: Name, gang: Gang) -> Option<Gang> {
+    pub(super) fn begin_generation(&mut self, id: Name, mut gang: Gang) -> Option<Gang> {
+        if let Some(previous_gang) = self.gangs.get_mut(&id) {
+            gang.used_workers.append(&mut previous_gang.used_workers);
+        }
         self.gangs.insert(id, gang)
     }
 

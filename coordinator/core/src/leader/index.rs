@@ -123,6 +123,14 @@ impl Workload {
         matches!(self.spec, WorkloadSpec::Job(_))
     }
 
+    pub(super) fn recovery(&self) -> &RecoveryPolicy {
+        match &self.spec {
+            WorkloadSpec::Job(spec) => &spec.recovery,
+            WorkloadSpec::Command(CommandSpec { recovery: Some(recovery), .. }) => recovery,
+            _ => &CommandSpec::DEFAULT_RECOVERY,
+        }
+    }
+
     /// Returns whether the store may hold leader-tracked checkpoints for this workload.
     pub(super) fn has_checkpoints(&self) -> bool {
         matches!(self.spec, WorkloadSpec::Job(_))
@@ -143,14 +151,6 @@ impl Job<'_> {
     /// Returns whether the ranks run user code rather than a built-in algorithm.
     pub(super) fn is_user_program(&self) -> bool {
         self.spec.is_none()
-    }
-
-    pub(super) fn recovery(&self) -> &RecoveryPolicy {
-        match &self.workload.spec {
-            WorkloadSpec::Job(spec) => &spec.recovery,
-            WorkloadSpec::Command(CommandSpec { recovery: Some(recovery), .. }) => recovery,
-            _ => &CommandSpec::DEFAULT_RECOVERY,
-        }
     }
 
     /// Returns whether all ranks must compute bit-identical results, which is checked by comparing

@@ -69,7 +69,12 @@ impl Workload {
         match &self.spec {
             WorkloadSpec::Job(spec) => (spec.resources.ranks.min(), spec.resources.ranks.max()),
             WorkloadSpec::Replicas(spec) => (1, spec.replicas()),
-            WorkloadSpec::Command(spec) => (spec.ranks.min(), spec.ranks.max()),
+            WorkloadSpec::Command(spec) => {
+                let sizes = &self.status.fitting_sizes;
+                let min = sizes.first().copied().unwrap_or(spec.ranks.min());
+                let max = sizes.last().copied().unwrap_or(spec.ranks.max());
+                (min, max)
+            }
         }
     }
 
@@ -350,7 +355,10 @@ impl Leader {
                     },
                 })
             }),
-            WorkloadSpec::Command(spec) => Some(command::build_assignment(workload, spec, placement)),
+            WorkloadSpec::Command(spec) => {
+                let snapshots = self.snapshot_peers(workload, &placement.worker);
+                Some(command::build_assignment(workload, spec, placement, snapshots))
+            }
         }
     }
 }

@@ -47,12 +47,15 @@ impl Leader {
         // Restart the startup timer, because the program's own setup may take arbitrarily long.
         gang.placed_at = gang.placed_at.and(Some(now));
         gang.awaiting_exit_since = None;
+        // Standbys do not run the program, so they cannot become ranks.
+        gang.spares.clear();
 
         self.update_status(draft, command, |status| {
             reclassify_as_startup(status, now);
             accumulate_running_time(status, now);
             status.phase = Phase::Starting;
             status.process_mode = ProcessMode::Ranks;
+            status.fitting_sizes.clear();
             status.reason =
                 format!("waiting for {} to connect", format_count(status.gang.len(), "rank"));
             status.started_ms.get_or_insert(now.0);
@@ -248,7 +251,15 @@ impl Leader {
             ExitCause::Code { .. } | ExitCause::OutOfMemory { .. } => true,
             _ => false,
         };
+
+        // An exception breaks the group before its process exits, so the others may already be
+        // regrouping. It is the program's error either way.
+        let gang = self.gangs.get(&job.id);
+        let exit = failure.rank.and_then(|rank| gang?.exit_cause(rank));
+        let has_raised_in_training = matches!(exit, Some(ExitCause::Code { .. }))
+            && failure.rank.is_some_and(|rank| self.has_held_state(job, rank));
         let is_recovering = job.phase() == Phase::Starting
+            && !has_raised_in_training
             && failure.cause.is_retryable()
             && self.surviving_ranks(job, None).state_holders > 0;
         if !job.is_user_program()

@@ -6,7 +6,7 @@
 //! recomputed. A planned resize (growing, or dropping a departing worker's ranks) loses nothing:
 //! the ranks pause and leave their group together between two steps. In both cases the ranks agree
 //! among themselves on the newest state (`trainer::recovery`). This module only decides which
-//! processes become ranks.
+//! processes become ranks, and `resize.rs` decides when to resize.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,10 +18,11 @@ use api::units::TimeSpan;
 
 use super::Leader;
 use super::engine::accumulate_running_time;
-use super::free_resources;
+use super::free_resources::{self, lowest_unused};
 use super::gang::{Gang, RegroupReason, SpareProcess};
-use super::index::Job;
+use super::index::{Job, Workload};
 use super::policy::describe_workers;
+use super::replica_groups::{build_grouped_gang, whole_groups};
 use super::train::time_budget_used_ms;
 use crate::decision::Millis;
 use crate::draft::DecisionBuilder;
@@ -30,12 +31,16 @@ use crate::text::format_count;
 /// How long a gang below its minimum size waits for a slot before it saves its state and the job is
 /// queued. This is long enough for a restarted worker to return.
 const FREE_SLOT_WAIT_MS: u64 = 10_000;
+/// How long a new replica group waits for the slots of the group that it replaces. Without them, it
+/// might be split across hosts.
+const GROUP_EXIT_WAIT_MS: u64 = 5_000;
 
 impl SpareProcess {
-    fn to_placement(&self) -> Placement {
+    pub(super) fn to_placement(&self) -> Placement {
         let started_as = InitialRank { generation: self.task.generation, rank: self.task.rank };
         let placement = Placement::new(self.task.rank, self.worker.clone(), self.local_rank);
-        Placement { started_as: Some(started_as), ..placement }
+        let address = self.group_address.filter(|_| self.group_position == 0);
+        Placement { started_as: Some(started_as), address, ..placement }
     }
 }
 
@@ -94,13 +99,24 @@ pub(super) fn build_next_gang(
     gang
 }
 
-/// Returns the lowest number that is not in use.
-pub(super) fn lowest_unused(used_numbers: &BTreeSet<u32>) -> u32 {
-    (0..).find(|number| !used_numbers.contains(number)).unwrap_or(u32::MAX)
+impl Job<'_> {
+    /// Builds the next gang from `processes` and new processes on free slots.
+    pub(super) fn build_gang(
+        &self,
+        processes: &[Placement],
+        free_slots: &BTreeMap<Name, u32>,
+        world_size: usize,
+    ) -> Vec<Placement> {
+        match self.group_size() {
+            1 => build_next_gang(processes, free_slots, world_size),
+            group_size => build_grouped_gang(processes, free_slots, world_size, group_size),
+        }
+    }
 }
 
 impl Leader {
-    /// Returns the gang members whose process is alive and whose worker is not leaving.
+    /// Returns the gang members whose process is alive and whose worker is not leaving. Only
+    /// whole replica groups count.
     pub(super) fn surviving_ranks(
         &self,
         job: Job<'_>,
@@ -117,16 +133,26 @@ impl Leader {
         for placement in job.gang() {
             if !exited_ranks.contains(&placement.rank)
                 && !gang.is_leaving(placement.rank)
-                && let Some(task) =
-                    self.workers.task(&job, placement).filter(|task| !task.kill_sent)
+                && self.workers.task(&job, placement).is_some_and(|task| !task.kill_sent)
             {
-                members.state_holders += usize::from(task.holds_state);
                 let started_as = InitialRank { generation: job.generation(), rank: placement.rank };
                 let started_as = placement.started_as.or(Some(started_as));
                 members.placements.push(Placement { started_as, ..placement.clone() });
             }
         }
+
+        members.placements = whole_groups(&members.placements, job.group_size());
+        members.state_holders = self.state_holders(job, &members.placements).len();
         members
+    }
+
+    /// Returns the members whose whole replica group holds the job's state.
+    fn state_holders(&self, job: Job<'_>, members: &[Placement]) -> Vec<Placement> {
+        let mut holders = members.to_vec();
+        holders.retain(|placement| {
+            self.workers.task(&job, placement).is_some_and(|task| task.holds_state)
+        });
+        whole_groups(&holders, job.group_size())
     }
 
     /// Returns a worker of the gang that has not connected to this leader yet. Its ranks may still
@@ -139,10 +165,10 @@ impl Leader {
     }
 
     /// Returns how many more ranks fit on each worker.
-    pub(super) fn free_slots_per_worker(&self, job: Job<'_>) -> BTreeMap<Name, u32> {
+    pub(super) fn free_slots_per_worker(&self, job: &Workload) -> BTreeMap<Name, u32> {
         let mut free_slots =
             free_resources::task_capacity_by_worker(&self.free_resources(), job.resource_request());
-        if job.is_user_program() {
+        if !job.is_built_in_job() {
             free_slots
                 .retain(|name, _| self.workers.get(name).is_some_and(|it| it.has_rank_sockets));
         }
@@ -150,16 +176,23 @@ impl Leader {
     }
 
     /// Returns the live spares on healthy workers that are not leaving, with the ready spares
-    /// first.
+    /// first. A replica group is usable or ready only if all its processes are.
     pub(super) fn usable_spares(&self, job: &Name) -> Vec<SpareProcess> {
-        let is_usable = |spare: &&SpareProcess| {
+        let is_usable = |spare: &SpareProcess| {
             let worker = self.workers.get(&spare.worker);
             let worker = worker.filter(|worker| !worker.is_leaving && worker.health.is_healthy());
             worker.is_some_and(|worker| worker.tasks.contains_key(&spare.task))
         };
 
         let spares = self.gangs.get(job).map(|gang| gang.spares.as_slice()).unwrap_or_default();
-        let mut live_spares: Vec<SpareProcess> = spares.iter().filter(is_usable).cloned().collect();
+        let group_size = self.index.get(job).map_or(1, Workload::group_size);
+        let mut live_spares: Vec<SpareProcess> = Vec::new();
+        for group in spares.chunks(group_size).filter(|group| group.iter().all(is_usable)) {
+            let is_ready = group.iter().all(|spare| spare.is_ready);
+            live_spares
+                .extend(group.iter().map(|spare| SpareProcess { is_ready, ..spare.clone() }));
+        }
+
         live_spares.sort_by_key(|spare| !spare.is_ready);
         live_spares
     }
@@ -204,18 +237,22 @@ impl Leader {
             return false;
         }
 
+        let group_lost_at = self.dissolve_broken_groups(job, &members);
         if job.status.stop_requested {
             // Only the ranks that hold the state are needed to save it.
-            members.retain(|placement| {
-                self.workers.task(&job, placement).is_some_and(|task| task.holds_state)
-            });
+            members = self.state_holders(job, &members);
         }
 
         let min_ranks = job.task_count_range().0 as usize;
         let max_ranks = job.task_count_range().1 as usize;
-        let mut free_slots = self.free_slots_per_worker(job);
+        let mut free_slots = self.free_slots_per_worker(&job);
         if let Some(gang) = self.gangs.get(&job_id) {
             free_slots.retain(|worker, _| gang.excluded_workers.is_compatible(worker));
+        }
+
+        let since_group_loss_ms = group_lost_at.map_or(u64::MAX, |lost_at| now.since(lost_at));
+        if since_group_loss_ms < GROUP_EXIT_WAIT_MS && self.is_dissolving_group(job) {
+            free_slots.clear();
         }
 
         let spares = self.usable_spares(&job_id);
@@ -225,7 +262,7 @@ impl Leader {
 
         let since_failure_ms = match &cause {
             RegroupReason::Failed(failure) => now.since(Millis(failure.time_ms)),
-            _ => u64::MAX,
+            _ => since_group_loss_ms,
         };
         let replacement_wait_ms = job.recovery().wait_for_replacement.as_millis();
         let previous_size = job.gang().len();
@@ -236,7 +273,7 @@ impl Leader {
             if available_ranks < previous_size.min(max_ranks)
                 && since_failure_ms < replacement_wait_ms
             {
-                self.reconcile_spares(draft, job, previous_size.min(max_ranks) - members.len());
+                self.reconcile_spares(draft, &job, previous_size.min(max_ranks) - members.len());
                 if !draft.has_writes() {
                     let remaining_summary =
                         format!("{available_ranks} of {previous_size} ranks are left");
@@ -266,7 +303,7 @@ impl Leader {
 
         let missing_count = next_size.saturating_sub(members.len());
         members.extend(spares.iter().take(missing_count).map(SpareProcess::to_placement));
-        let mut gang = build_next_gang(&members, &free_slots, next_size);
+        let mut gang = job.build_gang(&members, &free_slots, next_size);
         free_resources::assign_gpus(&mut self.free_resources(), &mut gang, job.resource_request());
         self.start_next_generation(draft, job, gang, cause);
         true
@@ -274,7 +311,10 @@ impl Leader {
 
     /// Records what a broken gang is waiting for, unless the status already says so.
     fn record_wait_reason(&mut self, draft: &mut DecisionBuilder, job: Job<'_>, text: &str) {
-        let first_outcome = self.gangs.get(&job.id).and_then(|gang| gang.outcomes.first());
+        let outcomes = self.gangs.get(&job.id).into_iter().flat_map(|gang| &gang.outcomes);
+        // A survivor may report the broken group before the lost rank's exit is known.
+        let first_outcome =
+            outcomes.min_by_key(|outcome| outcome.has_lost_group || outcome.exit.is_none());
         let loss_prefix = first_outcome
             .map_or(String::new(), |outcome| format!("rank {} was lost; ", outcome.rank.0));
         let reason = format!("{loss_prefix}{text}");
@@ -291,7 +331,7 @@ impl Leader {
     }
 
     /// Records the next generation and notifies all its ranks.
-    fn start_next_generation(
+    pub(super) fn start_next_generation(
         &mut self,
         draft: &mut DecisionBuilder,
         job: Job<'_>,
@@ -323,7 +363,7 @@ impl Leader {
             if new_count > 0 { format!(", {new_count} of them new") } else { String::new() }
         );
 
-        let mut new_gang = Gang::new(generation, Some(now));
+        let mut new_gang = Gang::new(generation, Some(now)).with_workers(&gang);
         let failures = match &cause {
             RegroupReason::Failed(failure) => self.failure_count_including(job, failure),
             _ => job.status.failures,
@@ -420,163 +460,6 @@ impl Leader {
             reason: reason.to_owned(),
         };
         self.workers.regroup_task(draft, &placement.worker, &job.task_id(placement), order);
-    }
-
-    /// Orders the ranks of a preempted job to save its state and exit, and returns true if it did
-    /// so. Paused ranks must form their next group first.
-    fn stop_if_preempted(&mut self, draft: &mut DecisionBuilder, job: Job<'_>) -> bool {
-        let Some(stop_reason) = job.status.preemption_reason.clone() else { return false };
-        let is_paused =
-            job.gang().iter().any(|it| self.workers.task(&job, it).is_some_and(|t| t.is_paused));
-        let gang =
-            self.gangs.get_mut(&job.id).filter(|gang| gang.pause_reason.is_none() && !is_paused);
-        let Some(gang) = gang else { return false };
-
-        gang.is_preempted = true;
-        self.send_stop_with_reason(draft, &job, &stop_reason);
-        true
-    }
-
-    /// Returns whether the remaining ranks can continue without a checkpoint.
-    fn remaining_ranks_hold_full_state(
-        &self,
-        job: Job<'_>,
-        remaining_placements: &[Placement],
-    ) -> bool {
-        let Some(spec) = job.spec else { return true };
-        let mut hosts = Vec::new();
-        let mut leaving_indices = Vec::new();
-        for (index, placement) in job.gang().iter().enumerate() {
-            hosts.push(
-                self.workers.get(&placement.worker).map_or("", |worker| worker.host.as_str()),
-            );
-            if remaining_placements.iter().all(|other| other.rank != placement.rank) {
-                leaving_indices.push(index);
-            }
-        }
-
-        crate::redundancy::state_survives(&spec.parallel, &hosts, &leaving_indices)
-    }
-
-    /// Resizes a complete, running gang: drops the ranks of departing workers and grows into free
-    /// slots. Returns true if a decision was made.
-    pub(super) fn resize_job(&mut self, draft: &mut DecisionBuilder, job: Job<'_>) -> bool {
-        let job_id = job.id.clone();
-        if self.stop_if_preempted(draft, job) {
-            return false;
-        }
-
-        let Some(gang) = self.gangs.get(&job_id) else { return false };
-        let leaving_worker = gang.leaving_worker().cloned();
-        let min_ranks = job.task_count_range().0 as usize;
-        let max_ranks = job.task_count_range().1 as usize;
-        let previous_size = job.gang().len();
-        if leaving_worker.is_none() && previous_size < min_ranks {
-            let stop_reason = "too few ranks are left: saving the state until slots are available";
-            self.send_stop_with_reason(draft, &job, stop_reason);
-            return false;
-        }
-
-        let rank_to_replace = gang.straggler_to_replace.filter(|_| leaving_worker.is_none());
-        let ranks_to_release = self.scheduler.ranks_to_release(&job_id);
-        let SurvivingRanks { placements: mut members, state_holders } =
-            self.surviving_ranks(job, rank_to_replace);
-        let departure_reason =
-            leaving_worker.map(|worker| self.workers.describe_departure(&worker));
-        if let Some(departure_reason) = departure_reason.as_ref().filter(|_| state_holders == 0) {
-            // New ranks could not get the state from anyone.
-            let stop_reason = format!("{departure_reason}, and no other rank holds the state");
-            self.send_stop_with_reason(draft, &job, &stop_reason);
-            return false;
-        }
-
-        // If part of the state would leave with the worker, save a checkpoint instead of resizing.
-        // This must be decided before the pause, because pausing ranks no longer accept an order to
-        // save.
-        if let Some(departure_reason) =
-            departure_reason.as_ref().filter(|_| gang.pause_reason.is_none())
-            && !self.remaining_ranks_hold_full_state(job, &members)
-        {
-            let stop_reason =
-                format!("{departure_reason}, and the other ranks may be missing part of the state");
-            self.send_stop_with_reason(draft, &job, &stop_reason);
-            return false;
-        }
-
-        let spares = self.usable_spares(&job_id);
-        let ready_spares = spares.iter().filter(|spare| spare.is_ready).count();
-        let target_size = match &departure_reason {
-            Some(_) => previous_size.max(min_ranks),
-            None if rank_to_replace.is_some() => previous_size,
-            None if ranks_to_release > 0 && self.has_waiting_workloads() => {
-                previous_size - ranks_to_release.min(previous_size)
-            }
-            None if previous_size >= max_ranks => max_ranks,
-            None if self.has_waiting_workloads() => previous_size,
-            None => max_ranks.min(previous_size.saturating_add(self.task_allowance(&job) as usize)),
-        };
-        let available_ranks = (members.len() + ready_spares).min(target_size);
-
-        self.reconcile_spares(draft, job, target_size.saturating_sub(members.len()));
-        if draft.has_writes() {
-            return true;
-        }
-
-        let is_paused =
-            |placement: &Placement| self.workers.task(&job, placement).is_some_and(|t| t.is_paused);
-        let all_paused = job.gang().iter().all(is_paused);
-        if let Some(gang) = self.gangs.get_mut(&job_id).filter(|_| all_paused) {
-            // A previous leader paused the ranks, and its reason is unknown.
-            gang.pause_reason.get_or_insert_with(|| {
-                "another coordinator took over while the ranks were paused".into()
-            });
-        }
-
-        let is_pausing = self.gangs.get(&job_id).is_some_and(|gang| gang.pause_reason.is_some());
-        let resize_reason = match (departure_reason, rank_to_replace) {
-            _ if is_pausing => String::new(),
-            (Some(departure_reason), _) => {
-                // More spares will be ready soon.
-                if available_ranks < previous_size
-                    && self.usable_spares(&job_id).len() > ready_spares
-                {
-                    return false;
-                }
-                if available_ranks < min_ranks {
-                    let stop_reason =
-                        format!("{departure_reason}, and no other worker can run its ranks");
-                    self.send_stop_with_reason(draft, &job, &stop_reason);
-                    return false;
-                }
-                departure_reason
-            }
-            (None, Some(_)) if available_ranks < previous_size => return false,
-            (None, Some(Rank(rank))) => {
-                format!("rank {rank} is replaced because it is slower than the others")
-            }
-            (None, None) if available_ranks > previous_size => {
-                format!("{} joined", format_count(available_ranks - previous_size, "rank"))
-            }
-            (None, None) if available_ranks < previous_size && ranks_to_release > 0 => {
-                format!("other jobs need {}", format_count(previous_size - available_ranks, "slot"))
-            }
-            (None, None) => return false,
-        };
-
-        let Some(gang) = self.gangs.get_mut(&job_id) else { return false };
-        let reason = gang.pause_reason.get_or_insert(resize_reason).clone();
-        if !self.workers.pause_ranks(draft, job, &reason) {
-            return false;
-        }
-
-        // If a spare has exited during the pause, too few ranks may remain. The remaining ranks
-        // still form a new group, which they need in order to save their state.
-        let missing_count = available_ranks.saturating_sub(members.len());
-        members.extend(spares.iter().take(missing_count).map(SpareProcess::to_placement));
-        members.truncate(available_ranks.max(1));
-        let gang = build_next_gang(&members, &BTreeMap::new(), members.len());
-        self.start_next_generation(draft, job, gang, RegroupReason::Reshape(reason));
-        true
     }
 }
 

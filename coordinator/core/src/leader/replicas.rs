@@ -22,12 +22,11 @@ use api::spec::command::PING_VARIABLE;
 
 use super::Leader;
 use super::engine::accumulate_running_time;
-use super::free_resources::{self, FreeResourcesByWorker};
+use super::free_resources::{self, FreeResourcesByWorker, lowest_unused};
 use super::gang::TaskOutcome;
 use super::idle::IDLE_REASON;
 use super::index::Workload;
 use super::presence::unobserved_exit_cause;
-use super::regroup::lowest_unused;
 use super::shares::describe_quota_wait;
 use super::unconfirmed::describe_unconfirmed;
 use super::workers::Worker;

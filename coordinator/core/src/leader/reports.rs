@@ -136,6 +136,10 @@ impl Leader {
                 self.handle_spare_ready(draft, worker, task, fingerprint);
                 return true;
             }
+            RankReport::HardwareError { message } => {
+                self.workers.record_hardware_error(worker, task, &message, now);
+                return false;
+            }
             report => {
                 let rank_message = RankMessage { generation, report };
                 self.handle_rank_report(draft, records, worker, task, rank_message);
@@ -184,6 +188,10 @@ impl Leader {
                 self.handle_spare_error(task, &message);
             }
             return;
+        }
+
+        if let Some(gang) = self.gangs.get_mut(&task.workload) {
+            gang.has_saved |= matches!(report, RankReport::Checkpoint(_) | RankReport::Progressed);
         }
 
         let workload = self.index.get(&task.workload).cloned();
@@ -365,6 +373,11 @@ impl Leader {
                     self.update_status(draft, command, |status| status.failures = 0);
                 }
             }
+            RankReport::FittingSizes { sizes } => {
+                if let Some(command) = &workload {
+                    self.record_fitting_sizes(draft, command, &sizes);
+                }
+            }
             RankReport::Measured { metrics } => {
                 if let Some(workload) =
                     workload.as_ref().filter(|it| it.spec.kind() == api::records::KIND_REPLICAS)
@@ -422,6 +435,7 @@ impl Leader {
             | RankReport::Points(_)
             | RankReport::Busy { .. }
             | RankReport::Ready { .. }
+            | RankReport::HardwareError { .. }
             | RankReport::Flight { .. }
             | RankReport::Stacks { .. } => {}
         }

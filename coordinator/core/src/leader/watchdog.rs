@@ -149,7 +149,7 @@ impl ProgressMonitor {
         self.last_progress_at.max(self.store_wait_reported_at)
     }
 
-    fn waits_to_save(&self, now: Millis) -> bool {
+    pub(super) fn waits_to_save(&self, now: Millis) -> bool {
         self.save_wait_reported_at
             .is_some_and(|reported_at| now.since(reported_at) < STORE_REPORT_VALID_MS)
     }

@@ -180,9 +180,17 @@ impl Leader {
         if let Some(rank) = self.rank_of(worker, task)
             && let Some(gang) = self.gangs.get_mut(&task.workload)
         {
+            // A hardware error is a loss, however the process then exited.
+            let hardware_error = state.as_ref().and_then(|state| state.hardware_error.as_ref());
+            let cause = match hardware_error {
+                Some(error) => ExitCause::WorkerLost { reason: format!("hardware error: {error}") },
+                None => cause,
+            };
+
             gang.record_exit(rank, worker, cause, self.now);
             for rank_exit in gang.outcomes.iter_mut().filter(|rank_exit| rank_exit.rank == rank) {
                 rank_exit.held_state |= state.as_ref().is_some_and(|state| state.holds_state);
+                rank_exit.is_hardware_error |= hardware_error.is_some();
             }
         }
     }

@@ -77,11 +77,15 @@ pub(super) struct TaskState {
     pub(super) is_paused: bool,
     pub(super) pause_sent: bool,
     pub(super) stop_sent: bool,
+    /// Whether a stop order has told the task that one of its peers has failed.
+    peer_failure_sent: bool,
     pub(super) kill_sent: bool,
     /// The host resources that the task may use.
     pub(super) granted_resources: GrantedResources,
     /// The task's setup, once this leader has seen it succeed.
     pub(super) completed_setup: Option<SetupKey>,
+    /// The hardware error that is ending the task, as its worker has reported.
+    pub(super) hardware_error: Option<String>,
 }
 
 impl TaskState {
@@ -145,6 +149,10 @@ pub(super) struct Worker {
     /// Identifies the worker process, and changes when the worker restarts.
     pub(super) incarnation: u64,
     pub(super) session: Option<SessionId>,
+    /// When the worker's session closed, unless it has opened another.
+    pub(super) disconnected_at: Option<Millis>,
+    /// Where the worker exchanges in-memory checkpoints with other workers.
+    pub(super) snapshot_address: Option<SocketAddr>,
     /// When the worker's last message arrived.
     pub(super) last_heard_at: Millis,
     /// How many leader pauses have extended the lease since the last message.

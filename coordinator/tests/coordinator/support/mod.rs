@@ -193,6 +193,7 @@ pub fn hello(worker: &str, slots: u32, tasks: Vec<TaskView>) -> WorkerHello {
         accepts_task_secrets: true,
         has_rank_sockets: true,
         level: api::spec::command::CommandSpec::LEVEL,
+        snapshot_address: None,
         isolation: api::protocol::tenant::IsolationSupport {
             can_confine: true,
             ..Default::default()

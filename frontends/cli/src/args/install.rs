@@ -12,6 +12,10 @@ pub struct ExampleArgs {
     /// Folder to write to. Existing files are never overwritten [default: the example's name].
     #[arg(long, short, value_name = "FOLDER", requires = "name")]
     pub output: Option<PathBuf>,
+    /// For `burn`: the URL of Cohort's git repository, from which Cargo gets `cohort-burn` [default:
+    /// the checkout that this program was built from].
+    #[arg(long, value_name = "URL", requires = "name")]
+    pub git: Option<String>,
 }
 
 /// Arguments of `cluster completions`.

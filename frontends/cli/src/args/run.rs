@@ -14,12 +14,16 @@ use clap::{ArgGroup, Args};
 #[command(group = ArgGroup::new("environment").multiple(true))]
 pub struct RunArgs {
     /// Number of processes. They run at the same time, on any workers. With MIN..MAX, each start
-    /// uses the available slots, and a program that uses cohort.torch also grows and shrinks while
-    /// it runs.
+    /// uses the available slots, and a program that uses cohort.torch.Run or cohort-burn also grows
+    /// and shrinks while it runs.
     #[arg(long, default_value = "1")]
     pub ranks: RankCount,
-    /// Restart all processes up to N times after one fails. Lost hosts and external kills do not
-    /// count as failures.
+    /// For cohort.torch.Run with a sharded model: the number of processes that hold one copy of it.
+    /// They are placed and replaced together. --ranks and --spares must be multiples of N.
+    #[arg(long, value_name = "N")]
+    pub group_size: Option<NonZeroU32>,
+    /// Restart all processes up to N times after one fails. Lost hosts, hardware errors and
+    /// external kills do not count as failures.
     #[arg(long, default_value_t = 0, value_name = "N")]
     pub retries: u32,
     /// After a failure, start a new Python interpreter instead of forking a process that has done
@@ -29,16 +33,18 @@ pub struct RunArgs {
     /// Let Hugging Face's Trainer and Lightning save when a process or a host is lost, and resume by themselves.
     #[arg(long)]
     pub recover: bool,
-    /// For a program that uses cohort.torch: extra processes that stand by on free slots, and
-    /// replace a lost rank at once.
+    /// Extra processes that stand by on free slots. With cohort.torch.Run or cohort-burn, they
+    /// replace a lost rank at once. For other programs, such as sharded ones, they keep another
+    /// host ready for a warm restart.
     #[arg(long, default_value_t = 0, value_name = "N")]
     pub spares: u32,
-    /// For a program that uses cohort.torch: replace a rank that blocks the others once no step has
-    /// finished for both this long and ten times the longest earlier pause [default: only report
-    /// it].
+    /// With cohort.torch.Run, cohort-burn or --recover: replace a rank that blocks the others once
+    /// no step has finished for both this long and ten times the longest earlier pause [default:
+    /// replace none].
     #[arg(long, value_name = "TIME", value_parser = parse_time_limit)]
     pub hang_min: Option<TimeSpan>,
-    /// Keep the newest N of the checkpoints that the program saves with cohort.torch [default: 3].
+    /// Keep the newest N of the checkpoints that the program saves with cohort.torch or cohort-burn
+    /// [default: 3].
     #[arg(long, value_name = "N")]
     pub keep: Option<NonZeroU32>,
     /// Also keep checkpoints whose step is a multiple of N.

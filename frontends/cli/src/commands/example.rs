@@ -5,6 +5,7 @@
 
 use std::fs::{self, File};
 use std::io::Write;
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use api::ExitClass;
@@ -125,12 +126,32 @@ const EXAMPLES: &[Example] = &[
     algorithm!("semantic-segmentation", "nuclei", "validation/0.png", "find cells; needs uv"),
     Example {
         name: "pytorch",
-        description: "your own script on two ranks, in three ways; needs PyTorch",
-        files: files!("pytorch" => "": ["train.py", "in_place.py", "with_trainer.py"]),
+        description: "your own script on two ranks, in four ways; needs PyTorch",
+        files: files!("pytorch" => "": ["train.py", "in_place.py", "with_trainer.py", "sharded.py"]),
         next: &[
             "cluster run --local --ranks 2 -- python3 train.py",
             "cluster run --local --ranks 1..2 -- python3 in_place.py",
             "cluster run --local --ranks 2 --recover -- python3 with_trainer.py",
+            "cluster run --local --ranks 2 -- python3 sharded.py",
+        ],
+    },
+    Example {
+        name: "burn",
+        description: "train and serve your own Burn model, as a Rust crate; needs Cargo",
+        // The manifest has another name here, because `cargo package` skips nested crates.
+        files: &[
+            (MANIFEST, include_bytes!("../../examples/burn/Cargo.toml.in")),
+            ("src/main.rs", include_bytes!("../../examples/burn/src/main.rs")),
+            ("README.md", include_bytes!("../../examples/burn/README.md")),
+            ("sample.json", include_bytes!("../../examples/burn/sample.json")),
+            (".gitignore", b"/target\n/.cohort\n/checkpoints\n/model\n"),
+        ],
+        next: &[
+            "cargo build --release",
+            UP,
+            "cluster run --name my-model --ranks 1..2 -- target/release/my-model",
+            "cluster deploy my-model",
+            "cluster predict my-model --input sample.json",
         ],
     },
     Example {
@@ -172,6 +193,10 @@ const EXAMPLES: &[Example] = &[
 /// The command that starts a cluster, as shown in an example's instructions.
 const UP: &str = "cluster up    # unless a cluster is already running; it keeps running, so use a second terminal in this folder";
 
+/// The file in which [`GIT_URL_PLACEHOLDER`] is replaced.
+const MANIFEST: &str = "Cargo.toml";
+const GIT_URL_PLACEHOLDER: &str = "\"COHORT_GIT_URL\"";
+
 /// Writes the example, or lists all of them.
 pub fn example(global: &GlobalArgs, args: &args::ExampleArgs) -> Result<()> {
     let Some(name) = &args.name else {
@@ -185,7 +210,7 @@ pub fn example(global: &GlobalArgs, args: &args::ExampleArgs) -> Result<()> {
         CliError::usage(format!("unknown example `{name}`; expected one of {}", names.join(", ")))
     })?;
     let folder = args.output.as_deref().unwrap_or(Path::new(name));
-    write_example(example, folder)?;
+    write_example(example, folder, args.git.as_deref())?;
 
     let folder = folder.to_string_lossy();
     let files: Vec<_> = example.files.iter().map(|(path, _)| path).collect();
@@ -201,7 +226,7 @@ pub fn example(global: &GlobalArgs, args: &args::ExampleArgs) -> Result<()> {
 }
 
 /// Writes the example's files, or nothing if any of them already exists.
-fn write_example(example: &Example, folder: &Path) -> Result<()> {
+fn write_example(example: &Example, folder: &Path, git_url: Option<&str>) -> Result<()> {
     let files = || example.files.iter().map(|(path, bytes)| (folder.join(path), bytes));
     if let Some((path, _)) = files().find(|(path, _)| path.symlink_metadata().is_ok()) {
         let message = format!("`{}` already exists", path.display());
@@ -214,9 +239,32 @@ fn write_example(example: &Example, folder: &Path) -> Result<()> {
     }
 
     for (path, bytes) in files() {
+        let manifest = path.ends_with(MANIFEST).then(|| insert_git_url(bytes, git_url));
+        let bytes: &[u8] = manifest.as_ref().map_or(*bytes, String::as_bytes);
         fs::create_dir_all(path.parent().unwrap_or(folder))
             .and_then(|()| File::create_new(&path)?.write_all(bytes))
             .or_usage(format!("cannot write `{}`", path.display()))?;
     }
     Ok(())
+}
+
+/// Points a manifest at Cohort's repository, because `cohort-burn` is not on crates.io.
+fn insert_git_url(manifest: &[u8], git_url: Option<&str>) -> String {
+    let manifest = String::from_utf8_lossy(manifest);
+    let Some(url) = git_url.map(str::to_owned).or_else(build_checkout_url) else {
+        eprintln!(
+            "note: replace {GIT_URL_PLACEHOLDER} in {MANIFEST} with the URL of Cohort's git repository"
+        );
+        return manifest.into_owned();
+    };
+    manifest.replace(GIT_URL_PLACEHOLDER, &json!(url).to_string())
+}
+
+/// Returns the URL of the checkout that this program was built from, if it is on this machine.
+fn build_checkout_url() -> Option<String> {
+    let checkout = Path::new(env!("CARGO_MANIFEST_DIR")).parent()?.parent()?;
+    let owner = checkout.join(".git").metadata().ok()?.uid();
+    // Another user could have put any code at that path.
+    let is_trusted = owner == 0 || owner == nix::unistd::geteuid().as_raw();
+    is_trusted.then(|| format!("file://{}", checkout.display()))
 }

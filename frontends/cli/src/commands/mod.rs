@@ -9,6 +9,7 @@ mod algorithms;
 mod audit;
 pub mod backup;
 pub mod bench;
+mod binary;
 mod build;
 mod capacity;
 mod catalogue;

@@ -27,11 +27,11 @@ use self::spec::build_spec;
 pub(super) use self::spec::read_secret;
 pub(super) use self::spec::{active_shell_variables, encrypt_secrets, shell_variables};
 pub use self::spec::{parse_tag, parse_variable};
-use super::source;
 use super::stored::adopt::LaunchedRun;
 use super::stored::launch::Launcher;
+use super::{binary, source};
 use crate::args::{GlobalArgs, RunArgs, StartOnHostArgs};
-use crate::context::{ClusterAccess, load_config, local_run_folder};
+use crate::context::{ClusterAccess, cluster_dir, load_config, local_run_folder};
 use crate::embedded::{EmbeddedCluster, EmbeddedOptions};
 use crate::error::{CliError, Result};
 use crate::output;
@@ -50,8 +50,13 @@ pub async fn run(global: &GlobalArgs, args: &RunArgs, resume: bool) -> Result<()
     let dir = local_run_folder(global, spec.name.as_str(), resume);
     let launch = async |access: &ClusterAccess,
                         client: &ClusterClient,
-                        spec: CommandSpec,
+                        mut spec: CommandSpec,
                         signals: &mut Signals| {
+        if (args.local || access.is_local()) && !args.shared_folder {
+            let state_dir = if args.local { dir.clone() } else { cluster_dir(global) };
+            binary::keep_local_copy(&mut spec, &state_dir);
+        }
+
         let launcher = Launcher { global, access, client, has_auto_plan: false };
         match args.name {
             Some(_) => launcher.launch(spec.into(), resume, Some(signals)).await,
@@ -148,8 +153,16 @@ pub(super) async fn prepare_for_cluster(
     } else if let Some(folder) = spec.folder.as_ref().filter(|_| !args.shared_folder) {
         let image = spec.image.as_ref().filter(|image| image.name.starts_with("./"));
         let image = image.map(|image| folder.join(&image.name[2..]));
-        let source_id =
-            source::upload_folder(global, folder, image.as_deref(), access, store).await?;
+        let binary = binary::binary_to_upload(&spec);
+        let source_id = source::upload_folder(
+            global,
+            folder,
+            image.as_deref(),
+            binary.as_deref(),
+            access,
+            store,
+        )
+        .await?;
         spec.source = Some(source_id);
         spec.origin.git = store::git_state(folder).await;
     }

@@ -8,7 +8,7 @@ use api::spec::command::SourceId;
 use ignore::{DirEntry, Walk, WalkBuilder};
 use indicatif::{ProgressBar, ProgressStyle};
 use store::{FileTree, Store, largest_folders, save_source};
-use worker::{IGNORE_FILE, source_files};
+use worker::{IGNORE_FILE, add_binary_to_code, source_files};
 
 use crate::args::GlobalArgs;
 use crate::context::{CLIENT_FILE, ClusterAccess, DEFAULT_DIR, LOGIN_FILE};
@@ -18,11 +18,13 @@ use crate::output;
 /// An upload above this size prints its largest folders.
 const LARGE_UPLOAD_BYTES: u64 = 64 << 20;
 
-/// Uploads `folder` to the cluster's store. `image` is included even if an ignore file excludes it.
+/// Uploads `folder` to the cluster's store. `image` and `binary` are included even if an ignore
+/// file excludes them.
 pub(super) async fn upload_folder(
     global: &GlobalArgs,
     folder: &Path,
     image: Option<&Path>,
+    binary: Option<&Path>,
     access: &ClusterAccess,
     store_config: &StoreSection,
 ) -> Result<SourceId> {
@@ -32,7 +34,19 @@ pub(super) async fn upload_folder(
     {
         tree.add_path(folder, entry.map_err(walk_error)?.path())?;
     }
+
+    // A binary that is not ignored is sent with the folder.
+    let is_listed = |binary: &Path| tree.files().any(|(name, _)| folder.join(name) == binary);
+    if let Some(binary) = binary.filter(|binary| !is_listed(binary)) {
+        let store = open_project_store(access, store_config).await?;
+        add_binary_to_code(&store, binary, &mut tree).await?;
+    }
     upload_tree(global, folder, tree, access, store_config).await
+}
+
+async fn open_project_store(access: &ClusterAccess, store_config: &StoreSection) -> Result<Store> {
+    let prefix = access.connect().await?.store_prefix().await?;
+    Ok(Store::open(store_config, &store_config.uri)?.for_project(&prefix))
 }
 
 /// Uploads the files of `folder` that `tree` lists.
@@ -43,8 +57,7 @@ pub(super) async fn upload_tree(
     access: &ClusterAccess,
     store_config: &StoreSection,
 ) -> Result<SourceId> {
-    let prefix = access.connect().await?.store_prefix().await?;
-    let store = Store::open(store_config, &store_config.uri)?.for_project(&prefix);
+    let store = open_project_store(access, store_config).await?;
 
     let progress_bar = ProgressBar::new(0);
     if let Ok(style) = ProgressStyle::with_template("  sending {bytes} of {total_bytes} ({eta})") {

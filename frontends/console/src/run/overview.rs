@@ -240,7 +240,7 @@ fn render_progress(
     let (current_step, final_step, note) = match (step, &status.model) {
         (Some(metrics), _) => (
             metrics.step.0,
-            Some(metrics.last_step.0),
+            (metrics.last_step.0 > 0).then_some(metrics.last_step.0),
             format!("{:.0} samples per second", metrics.samples_per_second),
         ),
         (None, Some(model)) => (model.step.0, None, "finished".to_owned()),

@@ -12,7 +12,7 @@ use api::ExitClass;
 use api::config::StoreSection;
 use api::provenance::GitState;
 use api::records::JobStatus;
-use api::spec::command::{CommandSpec, SourceId};
+use api::spec::command::{BINARY_COPY_DIR, CommandSpec, SourceId};
 use api::spec::prefix;
 use client::ClusterClient;
 use store::{FileTree, Store, StoreError, TreeEntry, save_source};
@@ -99,7 +99,8 @@ pub async fn restore(
     };
 
     let (store, code) = read_tree(id, "the copy of its code").await?;
-    let changed_files = find_changed_files(&code, &folder).await?;
+    let program = spec.argv.first().cloned().unwrap_or_default();
+    let changed_files = find_changed_files(&code, &folder, &program).await?;
     let git_warning = check_uncopied_files(&code, &folder, original_id, &mut original_git).await;
     if changed_files.is_empty() {
         return Ok(RestoreReport { warnings: Vec::from_iter(git_warning), has_links: false });
@@ -175,16 +176,24 @@ async fn check_uncopied_files(
     ))
 }
 
-/// Returns the snapshot's files that are missing from the folder or differ there.
-async fn find_changed_files(code: &FileTree, folder: &Path) -> Result<Vec<String>> {
+/// Returns the snapshot's files that are missing from the folder or differ there. The copy of a
+/// binary is compared with `program`.
+async fn find_changed_files(code: &FileTree, folder: &Path, program: &str) -> Result<Vec<String>> {
+    let program = folder.join(program);
+    let program = program.strip_prefix(folder).unwrap_or(&program).display().to_string();
+    let saved_files = Vec::from_iter(code.files().map(|(name, file)| {
+        let is_binary_copy = Path::new(name).starts_with(BINARY_COPY_DIR);
+        (if is_binary_copy { &program } else { name }, file)
+    }));
+
     let mut current_tree = FileTree::default();
-    for (name, _) in code.files() {
+    for (name, _) in &saved_files {
         // An unreadable file counts as changed.
         let _ = current_tree.add_path(folder, &folder.join(name));
     }
     current_tree.compute_keys(folder, "").await?;
 
-    let changed_files = code.files().filter(|(name, file)| {
+    let changed_files = saved_files.into_iter().filter(|(name, file)| {
         !matches!(current_tree.entries.get(*name), Some(TreeEntry::File(current_file)) if current_file.hash() == file.hash())
     });
     Ok(changed_files.map(|(name, _)| name.clone()).collect())

@@ -256,10 +256,6 @@ fn reject_unsupported(request: &Value) -> Result<()> {
             request["ResourceConfig"]["InstanceCount"] != 1 && has_distribution("parameter_server"),
         ),
         (
-            "the distribution `multi_worker_mirrored_strategy`",
-            has_distribution("multi_worker_mirrored_strategy"),
-        ),
-        (
             "the distribution `smdistributed`",
             has_distribution("distributed_dataparallel")
                 || has_distribution("mpi")

@@ -40,6 +40,7 @@ use crate::provenance::ProvenanceCollector;
 use crate::tasks::app::AppFolder;
 use crate::tasks::context::WorkerContext;
 use crate::tasks::run_folder::{ENVIRONMENT_DIR, FolderLayout, RunFolders};
+use crate::tasks::warm::StandbyRole;
 use crate::tenant::TaskTenancy;
 use crate::working::WorkingFolder;
 
@@ -91,6 +92,7 @@ pub(super) fn build_program(
 
     let offer = replica.is_none().then(|| command_context.rank_offer(&assignment));
     let is_spare = assignment.spare;
+    let standby_role = standby_role(&assignment);
     let is_joining = assignment.is_joining;
     let is_alone_on_host = assignment.local_world_size <= 1 && !is_joining;
     let is_only_process = is_alone_on_host && assignment.group_world_size <= 1;
@@ -373,13 +375,25 @@ pub(super) fn build_program(
         // Under `mpirun`, only watch rank 0 for GPU use, because the other ranks' processes may be
         // started from a different task.
         needs_gpu: machine.gpus > 0
+            && standby_role != StandbyRole::Standby
             && machine.has_driver
             && (launcher != Some(Launcher::Mpi) || rank == Rank(0)),
         control: ControlChannel::Signals,
         generation,
         rank,
         is_spare,
+        standby_role,
         rank_offer: offer,
+    }
+}
+
+fn standby_role(assignment: &CommandAssignment) -> StandbyRole {
+    if assignment.is_standby {
+        StandbyRole::Standby
+    } else if assignment.has_spares && assignment.rank == Rank(0) {
+        StandbyRole::Publisher
+    } else {
+        StandbyRole::None
     }
 }
 

@@ -5,13 +5,15 @@ use std::collections::BTreeMap;
 
 use api::TaskId;
 use api::protocol::environment::{TaskPlacement, rendezvous_environment, task_environment};
-use api::spec::command::{CommandAssignment, CommandSpec};
+use api::spec::command::{CommandAssignment, CommandSpec, RECOVER_VARIABLE};
 
 use super::machine::HostShare;
 use crate::exec::{StartMode, is_mpi};
 
 const RUN_ID_VARIABLE: &str = "TORCHELASTIC_RUN_ID";
 const NCCL_ERRORS_VARIABLE: &str = "TORCH_NCCL_ASYNC_ERROR_HANDLING";
+/// After an error, NCCL's watchdog sleeps for four times this many milliseconds, and then aborts.
+const NCCL_DUMP_WAIT_VARIABLE: &str = "TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC";
 /// Tells `local_rank.py` to hide `LOCAL_RANK` from frameworks while `WORLD_SIZE` has this value.
 pub(super) const HIDE_LOCAL_RANK_VARIABLE: &str = "COHORT_UNLAUNCHED";
 /// The number of Python processes of a replica.
@@ -105,6 +107,7 @@ pub(super) fn rank_variables(
     let placement = TaskPlacement { task, world_size, local_rank, local_world_size, threads };
     let mut env = task_environment(&placement);
     env.extend(rendezvous_environment(peers, *rank));
+    env.extend(super::tensorflow::mirrored_strategy_variable(assignment));
     env.extend([
         ("GROUP_RANK", node_rank.to_string()),
         ("GROUP_WORLD_SIZE", node_count.to_string()),
@@ -122,6 +125,14 @@ pub(super) fn rank_variables(
             std::env::var(NCCL_ERRORS_VARIABLE).unwrap_or_else(|_| "1".to_owned()),
         ),
     ]);
+
+    let recovers =
+        spec.environment.get(RECOVER_VARIABLE).is_some_and(|it| !matches!(it.as_str(), "" | "0"));
+    if recovers && !spec.shell.contains_key(NCCL_DUMP_WAIT_VARIABLE) {
+        // A survivor gets ten minutes to save, instead of one.
+        let wait = std::env::var(NCCL_DUMP_WAIT_VARIABLE).unwrap_or_else(|_| "150000".to_owned());
+        env.insert(NCCL_DUMP_WAIT_VARIABLE, wait);
+    }
 
     if world_size > 1 && !has_gpus && !machine.has_other_accelerators {
         // Otherwise each process of accelerate and Hugging Face's Trainer would train alone.

@@ -154,6 +154,9 @@ fn server_program(
         secret: None,
         spare: false,
         is_joining: false,
+        is_standby: false,
+        has_spares: false,
+        snapshots: None,
     };
     command::build_program(task, command, Some(serve), tenancy, secrets, context)
 }

@@ -147,6 +147,7 @@ async fn standalone_context(
         tracking_secret: Secret::new(""),
         watched_tasks: Default::default(),
         fork_servers: Arc::default(),
+        snapshots: Arc::default(),
         spawner: Spawner::start().map_err(thread_error)?,
         ledger: Arc::new(Ledger::new()),
         archive: OutputArchiver::start(

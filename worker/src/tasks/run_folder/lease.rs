@@ -29,6 +29,7 @@ use super::{
 };
 use crate::exec::container::force_remove_dir;
 use crate::exec::{OPT_ML, OptMlSpec, StoredData, bundle_requirements};
+use crate::model_server::load_model_server;
 use crate::tasks::saved_files::{ProcessExits, SavedFiles};
 
 /// How often to check for new files to save.
@@ -640,7 +641,10 @@ impl RunFolderLease {
             hasher.update(format!("{} {path}\n", file.hash()));
         }
         let sha256 = api::hex(hasher.finalize());
+        let program =
+            load_model_server(store, &tree, &task.workload, |text| notes.add(text)).await?;
         Ok(Some(ModelArtifact {
+            program,
             key,
             sha256,
             bytes: tree.total_bytes(),

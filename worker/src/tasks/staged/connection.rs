@@ -2,7 +2,7 @@
 
 use std::fs::{self, File};
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use api::display::format_bytes as shown;
 use api::job::Compression;
@@ -53,6 +53,8 @@ struct CheckpointConnection {
     /// The newest checkpoint submitted on this connection.
     latest_submitted: Option<(Generation, Step)>,
     open_manifest: Option<Arc<Manifest>>,
+    /// The last buffer of a snapshot request. The mutex only makes the connection `Sync`.
+    snapshot_buffer: Mutex<Option<SharedMemoryMapping>>,
 }
 
 pub(super) async fn serve(task: Arc<StagingContext>, mut stream: UnixStream) {
@@ -69,6 +71,7 @@ pub(super) async fn serve(task: Arc<StagingContext>, mut stream: UnixStream) {
         progress,
         latest_submitted: None,
         open_manifest: None,
+        snapshot_buffer: Mutex::default(),
     };
     loop {
         let (response, should_close) = match receive_request(&stream, &budget).await {
@@ -142,7 +145,35 @@ impl CheckpointConnection {
                 Ok(json!({ "step": manifest.step, "tensors": tensors }))
             }
             RequestKind::Read => self.read_pieces(request, buffer).await,
+            RequestKind::StoredStep => {
+                let state = lock(&self.task.state);
+                let step = state.restore.as_ref().map(|checkpoint| checkpoint.step);
+                Ok(json!({ "step": step, "generation": state.generation }))
+            }
+            RequestKind::Snapshot => Ok(self.handle_snapshot_request(request, buffer).await?),
         }
+    }
+
+    async fn handle_snapshot_request(
+        &self,
+        request: CheckpointRequest,
+        buffer: Option<File>,
+    ) -> Result<Value, String> {
+        let request = request.snapshot.ok_or("the request has no `snapshot`")?;
+        let snapshots = self.task.snapshots.clone().ok_or(
+            "the worker keeps none; check worker.snapshot_memory, its log, and the coordinators' release",
+        )?;
+        let generation = lock(&self.task.state).generation;
+        let mut snapshot_buffer = lock(&self.snapshot_buffer).take();
+
+        let (response, snapshot_buffer) = run_off_runtime(move || async move {
+            let response =
+                request.handle(&snapshots, generation, buffer, &mut snapshot_buffer).await;
+            (response, snapshot_buffer)
+        })
+        .await;
+        *lock(&self.snapshot_buffer) = snapshot_buffer;
+        response.map_err(|error| error.to_string())
     }
 
     async fn wait_for_uploads(&self, max_pending: usize) -> UploadProgress {

@@ -13,6 +13,7 @@ use tokio::io::Interest;
 use tokio::net::UnixStream;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
+use super::snapshot_requests::SnapshotRequest;
 use crate::descriptors;
 
 /// The size of each socket read, and the minimum that a request is charged against the budget.
@@ -33,6 +34,10 @@ pub(super) enum RequestKind {
     Open,
     /// Fills the buffer with `pieces` from the open checkpoint.
     Read,
+    /// Returns the step of the checkpoint that the leader has chosen, without reading the store.
+    StoredStep,
+    /// Handles the request in `snapshot`.
+    Snapshot,
 }
 
 #[derive(Deserialize)]
@@ -52,6 +57,7 @@ pub(super) struct CheckpointRequest {
     pub(super) writer: Option<String>,
     #[serde(default)]
     pub(super) pending: usize,
+    pub(super) snapshot: Option<SnapshotRequest>,
 }
 
 pub(super) struct ReceivedRequest {

@@ -14,11 +14,15 @@ use super::exit::{start_failure_cause, truncate_message};
 use super::handle::LiveTaskState;
 use super::link::ProgramLink;
 use super::store_wait::StoreWaitMonitor;
+use crate::model_server::with_model_server;
 use crate::output::capture::OutputCapture;
+use crate::output::hardware_error::find_hardware_error;
 use crate::output::metrics::MetricsRecorder;
+use crate::tasks::process::{LaunchSpec, SpawnedProcess};
 use crate::tasks::program::TaskProgram;
 use crate::tasks::run_folder::finished::FinishedRank;
 use crate::tasks::run_folder::{ExitOutcome, FolderRole, ProcessExit, run_blocking};
+use crate::tasks::warm::{self, ListenerGuard};
 
 impl Task {
     pub(super) async fn run_as_command(
@@ -174,7 +178,8 @@ impl Task {
         match save_result {
             Ok(None) => {}
             Ok(Some(model)) => {
-                let program = serving.map(|serving| Box::new(serving.program));
+                let program = serving
+                    .map(|serving| with_model_server(serving.program, model.program.as_deref()));
                 let (metrics, _) = api::metrics::split_non_finite(metrics);
                 report(RankReport::Finished(ModelArtifact { metrics, program, ..model }));
             }
@@ -223,6 +228,48 @@ impl Task {
         capture.recorder.finish().await;
         *log = Some(capture);
         ExitCause::Completed
+    }
+
+    /// Starts the task's process, warm if possible.
+    pub(super) async fn spawn_process(
+        &mut self,
+        launch: LaunchSpec,
+    ) -> io::Result<(SpawnedProcess, ListenerGuard)> {
+        let link = self.link.clone();
+        let report_ready = move || {
+            if let Some(link) = link {
+                link.report(RankReport::Ready { fingerprint: String::new() });
+            }
+        };
+
+        let context = &self.context;
+        let role = self.program.standby_role;
+        let kill_request = self.kill_request.clone();
+        warm::spawn(
+            &context.spawner,
+            &context.fork_servers,
+            &context.folders,
+            launch,
+            role,
+            report_ready,
+            kill_request,
+        )
+        .await
+    }
+
+    /// Tells the leader if broken hardware has ended a user's program. `logged_fault` comes from the
+    /// program's standard error.
+    pub(super) fn report_hardware_error(
+        &self,
+        cause: &ExitCause,
+        logged_fault: Option<&'static str>,
+    ) {
+        if let ExitCause::Code { message, .. } | ExitCause::Signal { message, .. } = cause
+            && let Some(fault) = find_hardware_error(message).or(logged_fault)
+            && let Some(link) = &self.link
+        {
+            link.report(RankReport::HardwareError { message: fault.to_owned() });
+        }
     }
 
     /// Reports a failed process's exit immediately, so that the other ranks do not wait for its

@@ -2,6 +2,7 @@
 
 use std::io;
 use std::os::unix::process::ExitStatusExt;
+use std::path::Path;
 use std::process::ExitStatus;
 
 use api::protocol::session::ExitCause;
@@ -9,6 +10,7 @@ use nix::sys::signal::Signal;
 
 use super::MAX_MESSAGE_CHARS;
 use super::reports::ReportedFailure;
+use crate::output::metrics::open_regular;
 use crate::strip_escapes;
 
 pub(super) fn start_failure_cause(error: io::Error) -> ExitCause {
@@ -48,4 +50,17 @@ pub(super) fn exit_cause(
             ExitCause::Signal { signal: signal.unwrap_or(0), message: truncate_message(&message) }
         }
     }
+}
+
+/// Reads the failure message that a program wrote to `path`.
+pub(super) fn read_failure_message(path: &Path) -> Option<String> {
+    // A symlink created inside a container image would resolve to a host file.
+    let file = Some(path).filter(|path| !path.is_symlink()).and_then(open_regular)?;
+    let mut failure_message = Vec::new();
+    // Ignore read errors: the message is optional.
+    let _ = io::Read::read_to_end(
+        &mut io::Read::take(file, MAX_MESSAGE_CHARS as u64),
+        &mut failure_message,
+    );
+    Some(String::from_utf8_lossy(&failure_message).into_owned())
 }

@@ -3,7 +3,7 @@
 
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use api::diagnosis::stacks::StackDump;
 use api::protocol::session::{RankOrder, Regroup};
@@ -21,6 +21,8 @@ pub(super) const ORDER_QUEUE_CAPACITY: usize = 1_024;
 /// How long the leader may take to hand over an evicted rank's work before the rank is told to save
 /// a checkpoint.
 const MAX_HANDOVER_TIME: Duration = Duration::from_secs(15);
+/// How long after a stop order a save in progress can still postpone the kill.
+const MAX_SAVE_TIME: Duration = Duration::from_secs(30 * 60);
 /// The reason for killing a task that did not stop.
 pub(crate) const STOP_TIMEOUT_REASON: &str = "it did not stop in time";
 
@@ -45,6 +47,8 @@ pub(super) struct LiveTaskState {
     pub(super) stop_requested: Arc<AtomicBool>,
     /// Notified whenever the process reports that it is waiting for the store.
     pub(super) store_wait_reported: Notify,
+    /// Notified whenever the process reports that its last save is making progress.
+    pub(super) save_progress_reported: Notify,
     /// Receives the process's stack traces.
     pub(super) stack_response: StacksResponseSlot,
 }
@@ -111,6 +115,7 @@ impl TaskHandle {
             is_exit_reported: AtomicBool::new(false),
             stop_requested: Arc::default(),
             store_wait_reported: Notify::new(),
+            save_progress_reported: Notify::new(),
             pid: AtomicU32::new(0),
             generation: AtomicU64::new(program.generation.0),
             rank: AtomicU32::new(program.rank.0),
@@ -246,16 +251,21 @@ impl TaskHandle {
     /// (if set).
     ///
     /// `only_generation` is set for stops ordered by the leader. These have no hard deadline such
-    /// as a host shutdown, so the timer restarts while the process waits for the store.
+    /// as a host shutdown, so the timer restarts while the process waits for the store or its save
+    /// makes progress.
     fn schedule_kill(&self, grace_period: Duration, only_generation: Option<Generation>) {
         self.live_state.stop_requested.store(true, Ordering::Relaxed);
         let sender = self.kill_sender.clone();
         let live_state = Arc::clone(&self.live_state);
         tokio::spawn(async move {
+            let ordered_at = Instant::now();
             let is_still_running = loop {
+                let may_keep_saving =
+                    only_generation.is_some() && ordered_at.elapsed() < MAX_SAVE_TIME;
                 tokio::select! {
                     result = timeout(grace_period, sender.closed()) => break result.is_err(),
                     () = live_state.store_wait_reported.notified(), if only_generation.is_some() => {}
+                    () = live_state.save_progress_reported.notified(), if may_keep_saving => {}
                 }
             };
 

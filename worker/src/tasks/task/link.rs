@@ -3,11 +3,13 @@
 
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use api::protocol::events::CheckpointInfo;
 use api::protocol::session::{RankMessage, RankReport};
+use api::spec::command::MAX_FITTING_SIZES;
 use api::{Generation, TaskId, lock};
+use tokio::sync::watch;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
@@ -19,6 +21,10 @@ use crate::tasks::staged::StagedCheckpoints;
 
 /// How often upload messages are written to the log of a process that has exited.
 const LOG_FLUSH_INTERVAL: Duration = Duration::from_secs(1);
+/// The least time between two reports that a save is making progress.
+const SAVE_REPORT_INTERVAL: Duration = Duration::from_secs(1);
+/// Limits how often a process may change its fitting sizes, because the leader commits each change.
+const MAX_SIZE_REPORTS: u32 = 256;
 
 /// Connection state shared by the tasks that accept connections, forward orders and read reports.
 pub(super) struct ProgramLink {
@@ -40,6 +46,11 @@ pub(super) struct ProgramLink {
     pub(super) pending_flight_requests: AtomicU32,
     /// The last generation (formation of the process group) in which progress was reported.
     last_progress_generation: Mutex<Option<Generation>>,
+    last_save_report: Mutex<Option<Instant>>,
+    last_fitting_sizes: Mutex<Option<Vec<u32>>>,
+    size_report_count: AtomicU32,
+    /// Becomes true when the program must save and exit. Each `notices` connection has a receiver.
+    pub(super) stop_notice: watch::Sender<bool>,
 }
 
 impl ProgramLink {
@@ -61,6 +72,10 @@ impl ProgramLink {
             has_finished_training: AtomicBool::new(false),
             pending_flight_requests: AtomicU32::new(0),
             last_progress_generation: Mutex::default(),
+            last_save_report: Mutex::default(),
+            last_fitting_sizes: Mutex::default(),
+            size_report_count: AtomicU32::new(0),
+            stop_notice: watch::Sender::new(false),
         }
     }
 
@@ -92,6 +107,28 @@ impl ProgramLink {
         let generation = self.live_state.generation();
         if lock(&self.last_progress_generation).replace(generation) != Some(generation) {
             self.report(RankReport::Progressed);
+        }
+    }
+
+    /// Postpones the kill of a stopping program, because its last save is making progress.
+    pub(super) fn report_saving(&self) {
+        let mut last_report = lock(&self.last_save_report);
+        let is_due = last_report.is_none_or(|time| time.elapsed() >= SAVE_REPORT_INTERVAL);
+        if is_due && self.live_state.stop_requested.load(Ordering::Relaxed) {
+            *last_report = Some(Instant::now());
+            self.live_state.save_progress_reported.notify_waiters();
+            self.report(RankReport::waiting_for_store());
+        }
+    }
+
+    /// Tells the leader the process counts with which the program can continue, if they are new.
+    pub(super) fn report_fitting_sizes(&self, mut sizes: Vec<u32>) {
+        sizes.truncate(MAX_FITTING_SIZES);
+        let mut last_sizes = lock(&self.last_fitting_sizes);
+        let is_new = last_sizes.as_ref() != Some(&sizes);
+        if is_new && self.size_report_count.fetch_add(1, Ordering::Relaxed) < MAX_SIZE_REPORTS {
+            *last_sizes = Some(sizes.clone());
+            self.report(RankReport::FittingSizes { sizes });
         }
     }
 

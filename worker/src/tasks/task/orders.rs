@@ -48,6 +48,8 @@ async fn write_json_line(socket: &mut OwnedWriteHalf, order: &impl Serialize) ->
 ///
 /// The program reads orders only while it is a rank. Otherwise it receives only the stop order, as
 /// a signal. The signal is sent once, because many programs exit immediately on a second one.
+/// It is held back while the program listens for notices, so that shells, launchers and data
+/// loaders keep running until all ranks have saved.
 pub(super) struct OrderForwarder {
     pub(super) task: TaskId,
     pub(super) folders: Arc<RunFolders>,
@@ -73,6 +75,7 @@ impl OrderForwarder {
         // Keep the socket open, because the program interprets EOF as its worker exiting.
         let mut socket = None;
         let mut was_signalled = false;
+        let mut must_stop = false;
 
         loop {
             let order = tokio::select! {
@@ -86,6 +89,11 @@ impl OrderForwarder {
                         self.send_order(&mut new_socket, order).await;
                     }
                     socket = Some(new_socket);
+                    continue;
+                }
+                () = self.wait_for_notice_listeners(), if must_stop && !was_signalled => {
+                    was_signalled = true;
+                    self.terminate().await;
                     continue;
                 }
                 order = orders.recv() => order,
@@ -110,16 +118,38 @@ impl OrderForwarder {
                 RankOrder::Flight { request, .. } => self.respond_without_flight_log(request),
                 RankOrder::Stacks => {}
                 order => {
-                    if matches!(order, RankOrder::Stop { .. }) && !was_signalled {
-                        was_signalled = true;
-                        record_open_files(&self.folders, &self.task, &self.group, false).await;
-                        self.group.terminate();
+                    if let RankOrder::Stop { peer_failed, .. } = order
+                        && !was_signalled
+                    {
+                        must_stop = true;
+                        // The ranks cannot save together once one of them has failed.
+                        if peer_failed || !self.send_stop_notice() {
+                            was_signalled = true;
+                            self.terminate().await;
+                        }
                     }
                     missed_orders.retain(|other| discriminant(other) != discriminant(&order));
                     missed_orders.push(order);
                 }
             }
         }
+    }
+
+    /// Returns false if no process of the program listens for notices.
+    fn send_stop_notice(&self) -> bool {
+        self.link.as_ref().is_some_and(|link| link.stop_notice.send(true).is_ok())
+    }
+
+    /// Waits until no process of the program listens for notices.
+    async fn wait_for_notice_listeners(&self) {
+        if let Some(link) = &self.link {
+            link.stop_notice.closed().await;
+        }
+    }
+
+    async fn terminate(&self) {
+        record_open_files(&self.folders, &self.task, &self.group, false).await;
+        self.group.terminate();
     }
 
     /// Writes an order. Returns false if the program is no longer a rank.

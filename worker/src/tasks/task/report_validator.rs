@@ -168,6 +168,8 @@ impl ReportValidator {
             | RankReport::RulesEvaluated { .. }
             | RankReport::Checkpoint(_)
             | RankReport::Progressed
+            | RankReport::FittingSizes { .. }
+            | RankReport::HardwareError { .. }
             | RankReport::Finished(_) => {
                 return Err("it sent a report that only its worker may send".into());
             }

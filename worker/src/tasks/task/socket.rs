@@ -4,6 +4,9 @@
 //!   `report_validator.rs`).
 //! - `{"hello":"checkpoints"}`: the program saves and loads checkpoints (`staged.rs`).
 //! - `{"hello":"progress"}`: the program saved a checkpoint somewhere that the worker cannot see.
+//! - `{"hello":"saving"}`: the last save of a stopping program is making progress.
+//! - `{"hello":"sizes","sizes":[1,2,4]}`: the program can continue only with these process counts.
+//! - `{"hello":"notices"}`: while the connection is open, it gets `{"order":"stop"}` in place of SIGTERM.
 //!
 //! Anything else is answered with `{"order":"refused","reason":…}`.
 
@@ -19,7 +22,7 @@ use serde::Deserialize;
 use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{UnixListener, UnixStream};
-use tokio::sync::oneshot;
+use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tracing::warn;
@@ -31,7 +34,9 @@ use crate::tasks::program::STARTED_BY_LAUNCHER;
 use crate::tenant::acting::FileIdentity;
 
 /// The maximum length of a connection's first line.
-const MAX_HELLO_BYTES: usize = 256;
+const MAX_HELLO_BYTES: usize = 2_048;
+/// Limits the `notices` connections. Each child of a launcher has one.
+const MAX_NOTICE_LISTENERS: usize = 256;
 /// How long a connection may take to send its first line.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(60);
 /// Limits the connections that have not sent their first line yet. Further connections wait.
@@ -49,6 +54,9 @@ enum Hello {
     Rank,
     Checkpoints,
     Progress,
+    Saving,
+    Sizes { sizes: Vec<u32> },
+    Notices,
 }
 
 /// Receives the rank's connection. Can be used only once.
@@ -106,6 +114,13 @@ async fn handle_handshake(mut stream: UnixStream, link: Arc<ProgramLink>, rank_s
     let reason = match (hello, link.offer.rejection_reason) {
         (None, _) => r#"expected a first line such as {"hello":"rank"}"#,
         (Some(Hello::Progress), _) => return link.report_progress(),
+        (Some(Hello::Saving), _) => return link.report_saving(),
+        (Some(Hello::Sizes { sizes }), _) => return link.report_fitting_sizes(sizes),
+        (Some(Hello::Notices), _) if link.stop_notice.receiver_count() < MAX_NOTICE_LISTENERS => {
+            tokio::spawn(forward_stop_notice(stream, link.stop_notice.subscribe()));
+            return;
+        }
+        (Some(Hello::Notices), _) => "too many processes are listening for notices",
         _ if !link.offer.is_supported_by_leader => {
             "the coordinators run an earlier release; upgrade them"
         }
@@ -131,6 +146,25 @@ async fn handle_handshake(mut stream: UnixStream, link: Arc<ProgramLink>, rank_s
     let line = format!("{}\n", json!({ "order": "refused", "reason": reason }));
     // The line fits in the socket buffer, so this fails only if the program closed the socket.
     let _ = stream.write_all(line.as_bytes()).await;
+}
+
+/// Holds `notice` until the program closes the connection, or its task ends.
+async fn forward_stop_notice(
+    mut stream: UnixStream,
+    mut notice: watch::Receiver<bool>,
+) -> io::Result<()> {
+    stream.write_all(b"{\"order\":\"listening\"}\n").await?;
+    loop {
+        let must_stop = *notice.borrow_and_update();
+        if must_stop {
+            stream.write_all(b"{\"order\":\"stop\"}\n").await?;
+        }
+
+        tokio::select! {
+            changed = notice.changed() => changed.map_err(io::Error::other)?,
+            _ = stream.read_u8() => return Ok(()),
+        }
+    }
 }
 
 /// Reads the first line and nothing more, because the following bytes may carry file descriptors.

@@ -85,6 +85,7 @@ fn test_context(folder: &TempDir, control_groups: ControlGroups) -> Arc<WorkerCo
         store: config.store,
         serve: config.serve,
         fork_servers: Arc::default(),
+        snapshots: Arc::default(),
         spawner: Spawner::start().expect("starts"),
         ledger: Arc::new(Ledger::new()),
         spooler,
@@ -125,6 +126,7 @@ fn shell_program(script: &str) -> TaskProgram {
         generation: Generation(1),
         rank: Rank(0),
         is_spare: false,
+        standby_role: Default::default(),
         rank_offer: None,
     }
 }

@@ -1,26 +1,27 @@
-//! Starts, replaces and stops the fork server of each command (user workload) on this host. A fork
+//! Starts, replaces and stops the fork servers of each command (user workload) on this host. A fork
 //! server preloads a program's Python imports, so that restarts are fast.
 //!
 //! A server starts like one of the command's processes, but without their resource limits. The
 //! worker sends it `ADDRESS SECRET`, then a line with all *records* (imports to preload) and *bans*
 //! (imports never to preload) whenever they change. The server responds with `busy`, `ready`,
-//! `ban HEX` or `impossible REASON`.
+//! `share RECORD` (for spare hosts), `ban HEX` or `impossible REASON`.
 
 use std::collections::BTreeMap;
 use std::io;
-use std::path::Path;
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
 use api::random::random_hex;
 use api::{Name, TaskId, lock};
-use tokio::sync::watch;
+use tokio::sync::{Mutex as AsyncMutex, watch};
 use tokio::time::sleep;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::debug;
 
-use super::{PeerConnection, bind_abstract_socket, set_warm_variable};
+use super::{PeerConnection, bind_abstract_socket, has_own_mounts, runs_python, set_variable};
 use crate::exec::ExecPlan;
+use crate::exec::warm::{SERVER_VARIABLE, WARM_VARIABLE};
 use crate::host::procfs::ProcessStat;
 use crate::tasks::process::{LaunchSpec, Spawner};
 use crate::tasks::run_folder::view::METRICS_FILE_VARIABLE;
@@ -35,39 +36,56 @@ const MAX_IDLE_TIME: Duration = Duration::from_secs(90);
 const MAX_RECORDS: usize = 16;
 /// Each ban requires a server restart.
 const MAX_BANS: usize = 8;
+/// Limits the memory of a command that runs many different programs.
+const MAX_SERVERS: usize = 4;
 
 const NOT_READY_REASON: &str = "its libraries are not imported yet on this host";
 const SERVER_EXITED_REASON: &str = "the process with its preloaded libraries has exited";
 
 /// All fork servers on a worker.
 #[derive(Default)]
-pub(crate) struct ForkServers(Mutex<BTreeMap<ServerKey, Arc<Mutex<ForkServer>>>>);
+pub(crate) struct ForkServers(Mutex<BTreeMap<ServerKey, Arc<Mutex<CommandServers>>>>);
 
 /// The command name and its project's user ID. The user matters because a server sees its
 /// processes' secrets, and another project may reuse the name.
 type ServerKey = (Name, Option<u32>);
 
-struct ForkServer {
-    state: ServerState,
-    /// The task that owns the server process.
-    supervisor: Option<AbortOnDropHandle<()>>,
-    imports: watch::Sender<ImportRecords>,
+/// Identifies one of a command's Python programs.
+pub(super) type ProgramId = u32;
+
+/// The fork servers of one command.
+#[derive(Default)]
+struct CommandServers {
+    servers: BTreeMap<ProgramId, ForkServer>,
+    /// Each server's imports, as a record that is valid on other hosts.
+    portable_records: watch::Sender<BTreeMap<ProgramId, String>>,
+    /// Held while a server starts, so that the next one finds its user namespace.
+    start_lock: Arc<AsyncMutex<()>>,
     /// The number of the command's running processes.
     process_count: u32,
     /// When a process of the command last exited.
     last_exit_at: Option<Instant>,
 }
 
+struct ForkServer {
+    state: ServerState,
+    /// Set while the server process is connected.
+    endpoint: Option<ServerEndpoint>,
+    /// The task that owns the server process.
+    supervisor: Option<AbortOnDropHandle<()>>,
+    imports: watch::Sender<ImportRecords>,
+}
+
 enum ServerState {
     /// No server is running, for the given reason. The next import record starts one.
     NotRunning(&'static str),
     Importing,
-    Ready(ServerEndpoint),
+    Ready,
     /// The command cannot use a server, for the given reason.
     Unsupported(String),
 }
 
-/// The connection details of a ready server.
+/// The connection details of a server.
 #[derive(Clone)]
 pub(super) struct ServerEndpoint {
     pub(super) address: String,
@@ -82,7 +100,8 @@ pub(super) struct ServerEndpoint {
 /// them.
 #[derive(Default)]
 struct ImportRecords {
-    records: Vec<(TaskId, String)>,
+    /// The records by PID. One from another host has no PID.
+    records: Vec<(Option<u32>, String)>,
     bans: Vec<String>,
 }
 
@@ -92,12 +111,14 @@ pub(super) struct ServerLaunchSpec {
     spawner: Spawner,
     launch: LaunchSpec,
     plan: ExecPlan,
+    /// Holds the files of the command's servers.
+    folder: PathBuf,
 }
 
 /// Held by each of the command's processes to keep the server alive.
 pub(super) struct ServerLease {
-    server: Arc<Mutex<ForkServer>>,
-    task: TaskId,
+    command: Arc<Mutex<CommandServers>>,
+    pub(super) task: TaskId,
     launch_spec: ServerLaunchSpec,
 }
 
@@ -110,20 +131,10 @@ impl ForkServers {
 
         let user =
             launch_spec.plan.confinement.as_ref().and_then(|it| Some(it.jail.as_ref()?.user.id));
-        let server = servers.entry((task.workload.clone(), user)).or_insert_with(|| {
-            let state = ServerState::NotRunning(NOT_READY_REASON);
-            let imports = watch::Sender::new(ImportRecords::default());
-            Arc::new(Mutex::new(ForkServer {
-                state,
-                supervisor: None,
-                imports,
-                process_count: 0,
-                last_exit_at: None,
-            }))
-        });
+        let command = servers.entry((task.workload.clone(), user)).or_default();
 
-        lock(server).process_count += 1;
-        ServerLease { server: Arc::clone(server), task: task.clone(), launch_spec }
+        lock(command).process_count += 1;
+        ServerLease { command: Arc::clone(command), task: task.clone(), launch_spec }
     }
 
     /// Stops the server of a finished command.
@@ -134,16 +145,34 @@ impl ForkServers {
     }
 }
 
-impl ForkServer {
+impl CommandServers {
     fn idle_time(&self) -> Option<Duration> {
         self.last_exit_at
             .filter(|_| self.process_count == 0)
             .map(|last_exit_at| last_exit_at.elapsed())
     }
 
+    /// Returns the value of [`SERVER_VARIABLE`], which is empty if no server is running.
+    fn running_server(&self) -> String {
+        let endpoint = self.servers.values().find_map(|server| server.endpoint.as_ref());
+        endpoint.map(|it| format!("{} {}", it.pid, it.start_ticks)).unwrap_or_default()
+    }
+}
+
+impl ForkServer {
+    fn new() -> Self {
+        Self {
+            state: ServerState::NotRunning(NOT_READY_REASON),
+            endpoint: None,
+            supervisor: None,
+            imports: watch::Sender::default(),
+        }
+    }
+
     /// Kills the server process. The next import record starts a new one.
     fn reset(&mut self, reason: &'static str) {
         self.state = ServerState::NotRunning(reason);
+        self.endpoint = None;
         self.supervisor = None;
         self.imports.send_modify(|imports| imports.records.clear());
     }
@@ -170,9 +199,14 @@ impl ServerLaunchSpec {
         spawner: Spawner,
         launch: &LaunchSpec,
         plan: ExecPlan,
-        folder: &Path,
+        folder: PathBuf,
     ) -> Self {
-        let mut launch = LaunchSpec { cgroup: launch.cgroup.without_limits(), ..launch.clone() };
+        // Forks belong to their tasks and outlive the server.
+        let mut launch = LaunchSpec {
+            cgroup: launch.cgroup.without_limits(),
+            owns_descendants: false,
+            ..launch.clone()
+        };
         let site = Some(folder.join("site"));
         let mut plan = ExecPlan {
             site_dir: site,
@@ -187,174 +221,277 @@ impl ServerLaunchSpec {
 
         // The worker finds and kills a task's leftover descendants by this variable. Give the
         // server a different value, so that it survives the task.
-        for variables in [&mut launch.environment, &mut plan.environment] {
+        let image_variables = plan.container.as_mut().map(|container| &mut container.environment);
+        let host_variables = [&mut launch.environment, &mut plan.environment];
+        for variables in host_variables.into_iter().chain(image_variables) {
             if let Some(file) = variables.get_mut(METRICS_FILE_VARIABLE) {
                 *file = folder.join("unused").to_string_lossy().into_owned();
             }
         }
 
-        // Pad the server's environment. Each fork overwrites that memory (shown in
-        // `/proc/PID/environ`) with its own environment, which may be longer.
-        launch.environment.insert("COHORT_WARM_ROOM".into(), " ".repeat(16 << 10));
-        Self { spawner, launch, plan }
+        Self { spawner, launch, plan, folder }
+    }
+
+    /// Returns the settings for the server of one program, which `python` has run.
+    fn for_program(&self, program: ProgramId, python: &str) -> Self {
+        let mut spec = self.clone();
+        let plan = &mut spec.plan;
+
+        // The server starts with an empty program. Its `sitecustomize` then executes the recorded
+        // command line, so nothing of the user's runs if that file is not loaded.
+        let names_python = plan.container.is_none() && runs_python(&plan.argv);
+        let python = plan.argv.first().filter(|_| names_python).map_or(python, String::as_str);
+        plan.argv = vec![python.to_owned(), "-c".into(), "pass".into()];
+
+        // The server's mounts serve only its imports. Each fork enters those of its own task.
+        let folder = self.folder.join(program.to_string());
+        if let Some(container) = &mut plan.container {
+            container.overlay_folder = folder.join("image");
+            container.image.should_refresh = false;
+        }
+        if let Some(opt_ml) = &mut plan.opt_ml {
+            opt_ml.folder = self.folder.with_file_name(format!("warm-opt-ml-{program}"));
+            opt_ml.changes_dir = folder.join("mounts");
+        }
+        spec
     }
 }
 
 impl ServerLease {
-    pub(super) fn ready_endpoint(&self) -> Option<ServerEndpoint> {
-        match &lock(&self.server).state {
-            ServerState::Ready(endpoint) => Some(endpoint.clone()),
-            _ => None,
-        }
+    pub(super) fn has_ready_server(&self) -> bool {
+        lock(&self.command).servers.values().any(|it| matches!(it.state, ServerState::Ready))
     }
 
-    /// Returns why the process starts cold, or an empty string on the command's first start.
-    pub(super) fn cold_start_reason(&self) -> String {
-        match &lock(&self.server).state {
-            _ if self.task.generation.0 <= 1 => String::new(),
-            ServerState::NotRunning(reason) => (*reason).to_owned(),
-            ServerState::Importing | ServerState::Ready(_) => NOT_READY_REASON.to_owned(),
-            ServerState::Unsupported(reason) => reason.clone(),
+    pub(super) fn is_importing(&self) -> bool {
+        lock(&self.command).servers.values().any(|it| matches!(it.state, ServerState::Importing))
+    }
+
+    pub(super) fn running_server(&self) -> String {
+        lock(&self.command).running_server()
+    }
+
+    pub(super) fn subscribe_to_portable_records(
+        &self,
+    ) -> watch::Receiver<BTreeMap<ProgramId, String>> {
+        lock(&self.command).portable_records.subscribe()
+    }
+
+    /// Returns a program's server, or the reason why the program starts cold. The reason is empty
+    /// on the command's first start.
+    pub(super) fn ready_endpoint(&self, program: ProgramId) -> Result<ServerEndpoint, String> {
+        let command = lock(&self.command);
+        let server = command.servers.get(&program);
+
+        match server.map(|server| (&server.state, &server.endpoint)) {
+            Some((ServerState::Ready, Some(endpoint))) => Ok(endpoint.clone()),
+            _ if self.task.generation.0 <= 1 => Err(String::new()),
+            Some((ServerState::NotRunning(reason), _)) => Err((*reason).to_owned()),
+            Some((ServerState::Unsupported(reason), _)) => Err(reason.clone()),
+            None if command.servers.len() >= MAX_SERVERS => {
+                Err(format!("only the first {MAX_SERVERS} programs of a command are preloaded"))
+            }
+            _ => Err(NOT_READY_REASON.to_owned()),
         }
     }
 
     /// Discards a server that no longer matches the command's processes.
-    pub(super) fn invalidate(&self, stale_endpoint: &ServerEndpoint) {
-        let mut server = lock(&self.server);
-        if matches!(&server.state, ServerState::Ready(endpoint) if endpoint.address == stale_endpoint.address)
+    pub(super) fn invalidate(&self, program: ProgramId, stale_endpoint: &ServerEndpoint) {
+        if let Some(server) = lock(&self.command).servers.get_mut(&program)
+            && server.endpoint.as_ref().is_some_and(|it| it.address == stale_endpoint.address)
         {
             server.reset(NOT_READY_REASON);
         }
     }
 
-    pub(super) fn ban(&self, ban: String) {
-        let mut server = lock(&self.server);
-        if !matches!(server.state, ServerState::Unsupported(_)) {
+    /// Handles the arguments of a `ban` line.
+    pub(super) fn ban(&self, arguments: &str) {
+        if let Some((program, ban)) = arguments.split_once(' ')
+            && let Ok(program) = program.parse::<ProgramId>()
+            && let Some(server) = lock(&self.command).servers.get_mut(&program)
+            && !matches!(server.state, ServerState::Unsupported(_))
+        {
             server.reset(NOT_READY_REASON);
-            server.ban(ban);
+            server.ban(ban.to_owned());
         }
     }
 
-    /// Records that the process imported a large library, and starts a server if there is none.
-    pub(super) fn record(&self, record: String) {
-        let mut server = lock(&self.server);
+    /// Handles the arguments of a `record` line, and starts a server if there is none. `pid` is
+    /// `None` if the record comes from another host.
+    pub(super) fn record(&self, pid: Option<u32>, arguments: &str) {
+        let words = Vec::from_iter(arguments.splitn(4, ' '));
+        let [program, recorded_launch, record, python] = words[..] else { return };
+        let Ok(program) = program.parse::<ProgramId>() else { return };
+
+        let mut command = lock(&self.command);
+        if command.servers.len() >= MAX_SERVERS && !command.servers.contains_key(&program) {
+            return;
+        }
+
+        let start_lock = Arc::clone(&command.start_lock);
+        let server = command.servers.entry(program).or_insert_with(ForkServer::new);
         server.imports.send_modify(|ImportRecords { records, .. }| {
-            records.retain(|(task, _)| *task != self.task);
-            records.push((self.task.clone(), record));
+            records.retain(|(other_pid, _)| *other_pid != pid);
+            records.push((pid, record.to_owned()));
             if records.len() > MAX_RECORDS {
                 records.remove(0);
             }
         });
 
         if matches!(server.state, ServerState::NotRunning(_)) {
-            let weak_server = Arc::downgrade(&self.server);
-            let imports = server.imports.subscribe();
-            let supervisor =
-                tokio::spawn(supervise_server(weak_server, self.launch_spec.clone(), imports));
+            let supervisor = ServerSupervisor {
+                command: Arc::downgrade(&self.command),
+                program,
+                launch_spec: self.launch_spec.for_program(program, python),
+                recorded_launch: recorded_launch.to_owned(),
+                start_lock,
+            };
+            let delay = if pid.is_some() { START_DELAY } else { Duration::ZERO };
+            let supervision = tokio::spawn(supervisor.run(delay, server.imports.subscribe()));
             server.state = ServerState::Importing;
-            server.supervisor = Some(AbortOnDropHandle::new(supervisor));
+            server.supervisor = Some(AbortOnDropHandle::new(supervision));
         }
     }
 }
 
 impl Drop for ServerLease {
     fn drop(&mut self) {
-        let mut server = lock(&self.server);
-        server.process_count -= 1;
-        server.last_exit_at = Some(Instant::now());
+        let mut command = lock(&self.command);
+        command.process_count -= 1;
+        command.last_exit_at = Some(Instant::now());
     }
 }
 
-/// Runs and restarts the server until it is no longer needed or usable.
-async fn supervise_server(
-    server: Weak<Mutex<ForkServer>>,
+/// Owns the server process of one program.
+struct ServerSupervisor {
+    command: Weak<Mutex<CommandServers>>,
+    program: ProgramId,
     launch_spec: ServerLaunchSpec,
-    mut imports: watch::Receiver<ImportRecords>,
-) {
-    sleep(START_DELAY).await;
-    loop {
-        let is_idle =
-            |it: Arc<Mutex<ForkServer>>| lock(&it).idle_time().is_some_and(|it| it > MAX_IDLE_TIME);
-        let idle_timeout = async {
-            while !server.upgrade().is_none_or(is_idle) {
-                sleep(START_DELAY).await;
-            }
-        };
-        let last_message = tokio::select! {
-            last_message = run_server(&server, launch_spec.clone(), &mut imports) => last_message.ok(),
-            () = idle_timeout => None,
-        };
-
-        let Some(server) = server.upgrade() else { return };
-        let mut server = lock(&server);
-        match last_message {
-            Some((word, ban)) if word == "ban" => {
-                server.state = ServerState::Importing;
-                if server.ban(ban) {
-                    continue;
-                }
-            }
-            Some((_, reason)) => {
-                server.state = ServerState::Unsupported(reason.chars().take(500).collect())
-            }
-            None => server.reset(SERVER_EXITED_REASON),
-        }
-        return;
-    }
+    /// The program's command line and startup settings, which only Python parses.
+    recorded_launch: String,
+    start_lock: Arc<AsyncMutex<()>>,
 }
 
-/// Runs one server, and returns its last line.
-async fn run_server(
-    server: &Weak<Mutex<ForkServer>>,
-    ServerLaunchSpec { spawner, mut launch, mut plan }: ServerLaunchSpec,
-    imports: &mut watch::Receiver<ImportRecords>,
-) -> io::Result<(String, String)> {
-    let (listener, worker_address) = bind_abstract_socket()?;
-    set_warm_variable(&mut launch, &mut plan, format!("serve {worker_address}"));
-    let command = launch.task.workload.clone();
+impl ServerSupervisor {
+    /// Returns `None` if the command has finished.
+    fn with_command<T>(&self, action: impl FnOnce(&mut CommandServers) -> T) -> Option<T> {
+        let command = self.command.upgrade()?;
+        let mut command = lock(&command);
+        Some(action(&mut command))
+    }
 
-    // Dropping this handle kills the server.
-    let mut process = spawner.spawn(launch).await?;
-    let pid = process.pid;
-    let start_ticks =
-        ProcessStat::read(pid.cast_signed()).ok_or(io::ErrorKind::NotFound)?.start_ticks;
-    let mut peer = tokio::select! {
-        peer = PeerConnection::accept(&listener, pid) => peer?,
-        _ = &mut process.exit_status => return Err(io::ErrorKind::UnexpectedEof.into()),
-    };
+    fn with_server<T>(&self, action: impl FnOnce(&mut ForkServer) -> T) -> Option<T> {
+        self.with_command(|command| command.servers.get_mut(&self.program).map(action))?
+    }
 
-    let random_token = || random_hex::<16>().map_err(io::Error::other);
-    let endpoint = ServerEndpoint {
-        address: format!("cohort-warm-{}", random_token()?),
-        pid,
-        start_ticks,
-        secret: random_token()?,
-    };
-    peer.send_line(&format!("{} {}", endpoint.address, endpoint.secret)).await?;
+    /// Runs and restarts the server until it is no longer needed or usable.
+    async fn run(self, delay: Duration, mut imports: watch::Receiver<ImportRecords>) {
+        sleep(delay).await;
+        loop {
+            let last_message = tokio::select! {
+                last_message = self.run_server(&mut imports) => last_message.ok(),
+                () = self.wait_until_idle() => None,
+            };
 
-    imports.mark_changed();
-    loop {
-        tokio::select! {
-            biased;
-            message = peer.read_message() => {
-                let message = message?;
-                let state = match message.0.as_str() {
-                    "busy" => ServerState::Importing,
-                    "ready" => ServerState::Ready(endpoint.clone()),
-                    _ => return Ok(message),
-                };
-                debug!(%command, pid, state = message.0.as_str(), "warm restart server");
-                if let Some(server) = server.upgrade() {
-                    lock(&server).state = state;
+            let should_restart = self.with_server(|server| {
+                server.endpoint = None;
+                match last_message {
+                    Some((word, ban)) if word == "ban" => {
+                        server.state = ServerState::Importing;
+                        return server.ban(ban);
+                    }
+                    Some((_, reason)) => {
+                        server.state = ServerState::Unsupported(reason.chars().take(500).collect())
+                    }
+                    None => server.reset(SERVER_EXITED_REASON),
                 }
-            }
-            changed = imports.changed() => {
-                changed.map_err(io::Error::other)?;
-                let line = imports.borrow_and_update().to_line();
-                // If the server has exited, its last line gives the reason.
-                let _ = peer.send_line(&line).await;
+                false
+            });
+            if should_restart != Some(true) {
+                return;
             }
         }
+    }
+
+    async fn wait_until_idle(&self) {
+        while let Some(idle_time) = self.with_command(|command| command.idle_time())
+            && idle_time.is_none_or(|idle_time| idle_time <= MAX_IDLE_TIME)
+        {
+            sleep(START_DELAY).await;
+        }
+    }
+
+    /// Runs one server, and returns its last line.
+    async fn run_server(
+        &self,
+        imports: &mut watch::Receiver<ImportRecords>,
+    ) -> io::Result<(String, String)> {
+        let start_guard = self.start_lock.lock().await;
+        let ServerLaunchSpec { spawner, mut launch, mut plan, .. } = self.launch_spec.clone();
+        let command = launch.task.workload.clone();
+
+        let (listener, worker_address) = bind_abstract_socket()?;
+        let mode = format!("serve {worker_address} {}", self.recorded_launch);
+        set_variable(&mut launch, &mut plan, WARM_VARIABLE, mode);
+        if has_own_mounts(&plan) {
+            let sibling = self.with_command(|command| command.running_server());
+            set_variable(&mut launch, &mut plan, SERVER_VARIABLE, sibling.unwrap_or_default());
+        }
+
+        // Dropping this handle kills the server.
+        let mut process = spawner.spawn(launch).await?;
+        let pid = process.pid;
+        let start_ticks =
+            ProcessStat::read(pid.cast_signed()).ok_or(io::ErrorKind::NotFound)?.start_ticks;
+        let mut peer = tokio::select! {
+            peer = PeerConnection::accept(&listener, |peer| peer == pid) => peer?,
+            _ = &mut process.exit_status => return Err(io::ErrorKind::UnexpectedEof.into()),
+        };
+
+        let random_token = || random_hex::<16>().map_err(io::Error::other);
+        let endpoint = ServerEndpoint {
+            address: format!("cohort-warm-{}", random_token()?),
+            pid,
+            start_ticks,
+            secret: random_token()?,
+        };
+        peer.send_line(&format!("{} {}", endpoint.address, endpoint.secret)).await?;
+        self.with_server(|server| server.endpoint = Some(endpoint));
+        drop(start_guard);
+
+        imports.mark_changed();
+        loop {
+            tokio::select! {
+                biased;
+                message = peer.read_message() => {
+                    let (word, payload) = message?;
+                    debug!(%command, pid, state = word.as_str(), "warm restart server");
+                    match word.as_str() {
+                        "busy" => self.set_state(ServerState::Importing),
+                        "ready" => self.set_state(ServerState::Ready),
+                        "share" => self.share(payload),
+                        _ => return Ok((word, payload)),
+                    }
+                }
+                changed = imports.changed() => {
+                    changed.map_err(io::Error::other)?;
+                    let line = imports.borrow_and_update().to_line();
+                    // If the server has exited, its last line gives the reason.
+                    let _ = peer.send_line(&line).await;
+                }
+            }
+        }
+    }
+
+    fn set_state(&self, state: ServerState) {
+        self.with_server(|server| server.state = state);
+    }
+
+    fn share(&self, record: String) {
+        self.with_command(|command| {
+            command.portable_records.send_modify(|records| {
+                records.insert(self.program, record);
+            });
+        });
     }
 }
 

@@ -9,16 +9,19 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
+use api::ids::Name;
 use api::protocol::events::ModelArtifact;
-use api::protocol::session::{Assignment, ExitCause};
+use api::protocol::session::{Assignment, ExitCause, RankOrder};
 use api::records::{GenerationFailure, Phase, Placement, SetupAttempts};
 use api::spec::WorkloadSpec;
-use api::spec::command::{CommandAssignment, CommandSpec};
+use api::spec::command::{CommandAssignment, CommandSpec, SnapshotPeers};
 
 use super::super::Leader;
 use super::super::engine::finish_generation;
+use super::super::gang::is_external_cause;
 use super::super::index::Workload;
 use super::super::presence::{PENDING_UPLOAD_REASON, unobserved_exit_cause};
+use super::super::replica_groups::{set_group_variables, validate_group_size};
 use super::super::workers::TaskStage;
 use super::count_early_failures;
 use crate::decision::Rejection;
@@ -36,7 +39,7 @@ const EXIT_GRACE_MS: u64 = 10_000;
 /// A process killed this soon after starting may have been killed because the host ran out of
 /// memory, which would happen again.
 const EARLY_KILL_WINDOW_MS: u64 = 60_000;
-/// How many early kills are retried, unless the command allows more retries.
+/// How many early kills and hardware errors are retried, unless the command allows more retries.
 const EARLY_KILL_RETRIES: u32 = 5;
 
 pub(super) fn validate_spec(spec: &CommandSpec) -> Result<(), Rejection> {
@@ -49,6 +52,7 @@ pub(super) fn validate_spec(spec: &CommandSpec) -> Result<(), Rejection> {
             spec.ranks.max()
         )));
     }
+    validate_group_size(spec)?;
     spec.metric_watch().validate().map_err(|error| Rejection::Invalid(error.to_string()))?;
     spec.queue.check().map_err(|error| Rejection::Invalid(error.to_string()))?;
     spec.resources.validate().map_err(|error| Rejection::Invalid(error.to_string()))
@@ -58,6 +62,7 @@ pub(super) fn build_assignment(
     workload: &Workload,
     spec: &CommandSpec,
     placement: &Placement,
+    snapshots: SnapshotPeers,
 ) -> Assignment {
     let local_placements = workload.gang().iter().filter(|other| other.worker == placement.worker);
     let mut local_placements: Vec<&Placement> = local_placements.collect();
@@ -77,7 +82,7 @@ pub(super) fn build_assignment(
         output.uri.rsplit_once(&format!("/{run}/")).map(|(outputs_root, _)| outputs_root.to_owned())
     });
 
-    Assignment::Command(CommandAssignment {
+    let mut assignment = CommandAssignment {
         // Clear the fields that only the leader uses. Workers of release 2e51e9c would reject them.
         spec: CommandSpec {
             limits: Default::default(),
@@ -110,7 +115,20 @@ pub(super) fn build_assignment(
         secret: None,
         spare: false,
         is_joining: workload.is_process_group(),
-    })
+        is_standby: false,
+        has_spares: spec.spares() > 0,
+        snapshots: Some(snapshots),
+    };
+
+    if workload.group_size() > 1 {
+        let rank = placement.rank.0 as usize;
+        let position = rank % workload.group_size();
+        if let Some(address) = workload.gang().get(rank - position).and_then(|first| first.address)
+        {
+            set_group_variables(&mut assignment.spec, position, address);
+        }
+    }
+    Assignment::Command(assignment)
 }
 
 impl Leader {
@@ -119,22 +137,40 @@ impl Leader {
     /// generation, so processes do not accidentally connect to an earlier generation.
     pub(in super::super) fn assign_addresses(&self, workload: &Workload, gang: &mut [Placement]) {
         let WorkloadSpec::Command(_) = workload.spec else { return };
-        let all_placements = self.index.placed().flat_map(|other| other.gang());
-        let used_ports: BTreeSet<u16> =
-            all_placements.filter_map(|placement| Some(placement.address?.port())).collect();
-
         let generation_offset = workload.generation().0.saturating_mul(gang.len() as u64);
-        let first_offset = workload.status.submitted_ms.saturating_add(generation_offset);
-        let ports = (0..u64::from(PORT_COUNT))
-            .map(|offset| FIRST_PORT + ((first_offset + offset) % u64::from(PORT_COUNT)) as u16);
+        let ports = self.free_ports(workload, generation_offset);
 
         let unassigned = gang.iter_mut().filter(|placement| placement.address.is_none());
-        for (placement, port) in unassigned.zip(ports.filter(|port| !used_ports.contains(port))) {
-            let host =
-                self.workers.get(&placement.worker).and_then(|worker| worker.resources.address);
-            let host = host.unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST));
-            placement.address = Some(SocketAddr::new(host, port));
+        for (placement, port) in unassigned.zip(ports) {
+            placement.address = Some(self.address_on(&placement.worker, port));
         }
+    }
+
+    /// Returns the ports that no process or spare uses, starting `offset` after the workload's first.
+    pub(in super::super) fn free_ports(
+        &self,
+        workload: &Workload,
+        offset: u64,
+    ) -> impl Iterator<Item = u16> + use<> {
+        let placements = self.index.placed().flat_map(|other| other.gang());
+        let gangs = self.index.placed().filter_map(|other| self.gangs.get(&other.id));
+        let spares = gangs.flat_map(|gang| &gang.spares);
+        let used_ports: BTreeSet<u16> = placements
+            .filter_map(|placement| placement.address)
+            .chain(spares.filter_map(|spare| spare.group_address))
+            .map(|address| address.port())
+            .collect();
+
+        let first_offset = workload.status.submitted_ms.saturating_add(offset);
+        (0..u64::from(PORT_COUNT))
+            .map(move |index| FIRST_PORT + ((first_offset + index) % u64::from(PORT_COUNT)) as u16)
+            .filter(move |port| !used_ports.contains(port))
+    }
+
+    /// Returns the address of a port on a worker's host.
+    pub(in super::super) fn address_on(&self, worker: &Name, port: u16) -> SocketAddr {
+        let host = self.workers.get(worker).and_then(|worker| worker.resources.address);
+        SocketAddr::new(host.unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST)), port)
     }
 
     /// Advances a starting or running command by one step.
@@ -145,6 +181,8 @@ impl Leader {
         command: &Workload,
         spec: &CommandSpec,
     ) {
+        self.detect_dead_worker(command);
+
         let now = self.now;
         let is_saving = self.workers.is_uploading(&command.id);
         let mut presence = self.locate_tasks(command, now);
@@ -172,6 +210,7 @@ impl Leader {
 
         gang.is_preempted = command.status.preemption_reason.is_some();
         let failures: Vec<GenerationFailure> = gang.failures().collect();
+        let has_hardware_error = gang.outcomes.iter().any(|outcome| outcome.is_hardware_error);
         // A rank that has stopped exits with code 0, but has not finished.
         let stop_reason = gang.stop_cause.map(|_| "the ranks were stopped".to_owned());
         let checkpoint_failure = gang.damaged_checkpoint_failure();
@@ -179,9 +218,13 @@ impl Leader {
         let interruption =
             command.status.preemption_reason.clone().or(leave_reason).or(stop_reason);
 
-        if let Some(outcome) =
-            GenerationOutcome::from_failures(command, spec, &failures, interruption.is_some())
-        {
+        if let Some(outcome) = GenerationOutcome::from_failures(
+            command,
+            spec,
+            &failures,
+            interruption.is_some(),
+            has_hardware_error,
+        ) {
             let relocation = self.decide_relocation(command);
             let describe_cause =
                 || outcome.cause.as_ref().map(|failure| command.describe_failure(failure));
@@ -271,6 +314,8 @@ impl Leader {
             });
         } else if app_address.is_some() && app_address != command.status.app {
             self.update_status(draft, command, |status| status.app = app_address);
+        } else {
+            self.reconcile_standbys(draft, command);
         }
     }
 
@@ -288,11 +333,20 @@ impl Leader {
         if running_count > 0 {
             let Some(gang) = self.gangs.get_mut(&command.id) else { return };
             let stop_started_at = *gang.awaiting_exit_since.get_or_insert(now);
-            gang.must_be_killed |=
-                !outcome.should_restart && now.since(stop_started_at) >= EXIT_GRACE_MS;
+            let is_saving = gang.progress_monitor.waits_to_save(now);
+            gang.must_be_killed |= !outcome.should_restart
+                && !is_saving
+                && now.since(stop_started_at) >= EXIT_GRACE_MS;
             // A rank that is waiting for its next process group never exits on its own.
             gang.must_be_killed |= gang.has_waiting_rank();
-            self.send_stop_with_reason(draft, command, description);
+
+            // At a notice, a process that has saved exits with an error code too.
+            let is_notice = gang.is_preempted || gang.leaving_worker().is_some();
+            let peer_failed = gang.has_lost_process() || outcome.cause.is_some() && !is_notice;
+            let order =
+                RankOrder::Stop { reason: description.to_owned(), with_model: false, peer_failed };
+            self.broadcast_stop(draft, command, &order);
+
             let reason = format!("{description}; waiting for the remaining processes to exit");
             if command.status.reason != reason {
                 self.update_status(draft, command, |status| status.reason = reason);
@@ -321,6 +375,10 @@ impl Leader {
                 )
             }
             (true, _) => (Phase::Queued, format!("{description}; starting again")),
+            (false, failure_count) if outcome.has_hardware_error => {
+                let summary = format!("{description}; {failure_count} failures without progress");
+                (Phase::Failed, format!("{summary}: repair or drain the host, then resume"))
+            }
             (false, failure_count)
                 if outcome.cause.as_ref().is_some_and(|cause| is_external_cause(&cause.cause)) =>
             {
@@ -367,6 +425,8 @@ struct GenerationOutcome {
     error_count: u32,
     /// Whether the processes start again.
     should_restart: bool,
+    /// Whether a process was lost to a hardware error.
+    has_hardware_error: bool,
 }
 
 impl GenerationOutcome {
@@ -380,6 +440,7 @@ impl GenerationOutcome {
         spec: &CommandSpec,
         failures: &[GenerationFailure],
         is_interrupted: bool,
+        has_hardware_error: bool,
     ) -> Option<Self> {
         let external_failure = failures.iter().find(|failure| is_external_cause(&failure.cause));
         let cause = external_failure.or(failures.first());
@@ -397,19 +458,22 @@ impl GenerationOutcome {
         };
         let is_early_kill =
             !is_interrupted && external_failure.filter(was_killed).filter(is_early).is_some();
+        // A host can pass its check and fail again, so these losses are limited too.
+        let may_recur = is_early_kill || !is_interrupted && has_hardware_error;
 
         let failure_count =
-            command.status.failures.saturating_add(u32::from(is_program_error || is_early_kill));
+            command.status.failures.saturating_add(u32::from(is_program_error || may_recur));
         let error_count = command.status.retries_used.saturating_add(u32::from(is_program_error));
         let should_restart = match is_program_error {
             true => error_count <= spec.retries && cause.is_some_and(|it| it.cause.is_retryable()),
-            false => !is_early_kill || failure_count <= spec.retries.max(EARLY_KILL_RETRIES),
+            false => !may_recur || failure_count <= spec.retries.max(EARLY_KILL_RETRIES),
         };
-        Some(Self { cause: cause.cloned(), failure_count, error_count, should_restart })
+        Some(Self {
+            cause: cause.cloned(),
+            failure_count,
+            error_count,
+            should_restart,
+            has_hardware_error,
+        })
     }
-}
-
-/// Returns whether the process died from an outside cause: a lost worker or SIGKILL.
-fn is_external_cause(cause: &ExitCause) -> bool {
-    matches!(cause, ExitCause::WorkerLost { .. } | ExitCause::Signal { signal: 9, .. })
 }

@@ -3,15 +3,15 @@
 //!
 //! A single dead rank is no evidence against its host, and is restarted there at once. A host is
 //! checked when its worker returns after being lost, when ranks repeatedly die on it of causes such
-//! as signals or device errors, or when the worker reports that its last check failed. This state
-//! is not persisted: the worker remembers a failed check and reports it to the next leader.
+//! as signals or device errors, or when the worker reports a hardware error or a failed check. This
+//! state is not persisted: the worker remembers a failed check and reports it to the next leader.
 //!
 //! A host also gets no new tasks while it is cordoned (temporarily excluded after repeated setup
 //! failures, see `cordon.rs`). It is checked when the cordon expires.
 
 use std::collections::BTreeSet;
 
-use api::ids::Name;
+use api::ids::{Name, TaskId};
 use api::protocol::session::{CoordinatorMessage, ExitCause};
 use api::records::WorkerState;
 
@@ -207,6 +207,22 @@ pub(in crate::leader) struct HealthNotice {
 }
 
 impl WorkerRegistry {
+    /// Notes that a task is ending because of a hardware error, and requires a check of its host.
+    pub(in crate::leader) fn record_hardware_error(
+        &mut self,
+        worker: &Name,
+        task: &TaskId,
+        message: &str,
+        now: Millis,
+    ) {
+        let Some(host) = self.workers.get_mut(worker) else { return };
+        let Some(state) = host.tasks.get_mut(task) else { return };
+
+        state.hardware_error = Some(truncate_for_record(message));
+        // The reason reaches the other jobs on the host, so it omits the program's output.
+        host.require_check("a process had a hardware error there", now);
+    }
+
     /// Counts an unrequested rank exit against the host, if the host may have caused it.
     pub(in crate::leader) fn record_unexpected_exit(
         &mut self,

@@ -181,6 +181,8 @@ impl WorkerRegistry {
             price,
             incarnation,
             session: Some(session),
+            disconnected_at: None,
+            snapshot_address: hello.snapshot_address,
             last_heard_at: now,
             lease_extensions: 0,
             is_lost: false,
@@ -195,12 +197,18 @@ impl WorkerRegistry {
     }
 
     /// Handles a closed session. The worker keeps its lease.
-    pub(in crate::leader) fn detach(&mut self, draft: &mut DecisionBuilder, session: SessionId) {
+    pub(in crate::leader) fn detach(
+        &mut self,
+        draft: &mut DecisionBuilder,
+        session: SessionId,
+        now: Millis,
+    ) {
         let Some(name) = self.sessions.remove(&session) else { return };
         if let Some(worker) = self.workers.get_mut(&name)
             && worker.session == Some(session)
         {
             worker.session = None;
+            worker.disconnected_at = Some(now);
             // If the worker shut down with no tasks left, there is no need to wait for its lease to
             // expire.
             worker.is_lost = worker.leave_state.is_shutting_down() && worker.tasks.is_empty();

@@ -223,6 +223,7 @@ impl WorkerRegistry {
     }
 
     /// Sends a stop order to each task of the workload's current generation, once per session.
+    /// It is repeated if a peer fails meanwhile, because the tasks can no longer save together.
     pub(in crate::leader) fn stop_workload(
         &mut self,
         draft: &mut DecisionBuilder,
@@ -230,13 +231,18 @@ impl WorkerRegistry {
         order: &RankOrder,
     ) {
         let generation = workload.generation();
+        let peer_failed = matches!(order, RankOrder::Stop { peer_failed: true, .. });
+        let is_due =
+            |state: &TaskState| !state.stop_sent || peer_failed && !state.peer_failure_sent;
+
         for (name, worker) in &mut self.workers {
             let Some(session) = worker.session else { continue };
-            for (task, state) in worker.tasks.iter_mut().filter(|(_, state)| !state.stop_sent) {
+            for (task, state) in worker.tasks.iter_mut().filter(|(_, state)| is_due(state)) {
                 let is_member = task.workload == workload.id
                     && (state.generation == generation
                         || workload.placement_of(name, task).is_some());
                 if is_member {
+                    state.peer_failure_sent = peer_failed;
                     state.stop_sent = true;
                     draft.deliver(session, task, order.clone());
                 }

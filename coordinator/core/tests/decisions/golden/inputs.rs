@@ -301,6 +301,9 @@ impl ScriptRunner {
                 .into_iter()
                 .collect(),
             tasks,
+            snapshot_address: args
+                .numeric_option("snapshots")
+                .map(|port| SocketAddr::from(([127, 0, 0, 1], port as u16))),
             ..worker_hello(worker, slots)
         };
         LeaderInput::WorkerHello { session, hello }
@@ -317,6 +320,10 @@ impl ScriptRunner {
 
         let report = match args.arg(0) {
             "progressed" => RankReport::Progressed,
+            "sizes" => RankReport::FittingSizes {
+                sizes: args.positional.iter().skip(2).map(|it| parse_number(it) as u32).collect(),
+            },
+            "hardware-error" => RankReport::HardwareError { message: args.join_from(2) },
             "released" => RankReport::Released { step: step() },
             "saved" => {
                 let generation = args.numeric_option("generation").map_or(generation, Generation);

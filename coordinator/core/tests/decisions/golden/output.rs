@@ -8,7 +8,9 @@ use api::records::{
     CheckpointRecord, KIND_CHECKPOINT, KIND_JOB, KIND_REPLICAS, Placement, ReplicasRecord, Workload,
 };
 use api::resources::GrantedResources;
-use api::spec::command::KIND_COMMAND;
+use api::spec::command::{
+    CommandAssignment, GROUP_ADDRESS_VARIABLE, GROUP_RANK_VARIABLE, KIND_COMMAND,
+};
 use coordinator_core::records::{ArchiveHead, KIND_ARCHIVE};
 use coordinator_core::spending;
 use coordinator_core::{
@@ -302,7 +304,9 @@ fn trace_message(message: &CoordinatorMessage) -> String {
                             && command.spec.checkpoint_retention.is_none()
                     );
                     let mut text = format!("start {task}: {}", command.spec.argv.join(" "));
-                    if command.is_joining {
+                    if command.is_standby {
+                        text += " as a standby";
+                    } else if command.is_joining {
                         let role = if command.spare { "a spare" } else { "a new rank" };
                         let local_rank = command.local_rank;
                         let visible_gpus = &command.local_gpus;
@@ -312,7 +316,9 @@ fn trace_message(message: &CoordinatorMessage) -> String {
                     if let Some(checkpoint) = &command.restore {
                         write!(text, " restoring {}", checkpoint.step).expect("memory");
                     }
-                    text + &format_gpus(resources)
+                    text + &format_group(command)
+                        + &format_snapshots(command)
+                        + &format_gpus(resources)
                 }
             }
         }
@@ -330,7 +336,10 @@ fn trace_message(message: &CoordinatorMessage) -> String {
                         regroup.rank, regroup.world_size, regroup.generation, regroup.reason
                     )
                 }
-                RankOrder::Stop { reason, with_model: false } => format!("stop ({reason})"),
+                RankOrder::Stop { reason, peer_failed: true, .. } => {
+                    format!("stop after a failure ({reason})")
+                }
+                RankOrder::Stop { reason, with_model: false, .. } => format!("stop ({reason})"),
                 RankOrder::Stop { reason, .. } => format!("stop with a model ({reason})"),
                 RankOrder::Pause { reason } => format!("pause ({reason})"),
                 other => format!("{other:?}"),
@@ -363,6 +372,20 @@ fn trace_event(event: &JobEvent) -> String {
             format!("note {generation}{rank}: {text}")
         }
     }
+}
+
+fn format_group(command: &CommandAssignment) -> String {
+    let environment = &command.spec.environment;
+    let Some(position) = environment.get(GROUP_RANK_VARIABLE) else { return String::new() };
+    format!(", member {position} of the group at {}", environment[GROUP_ADDRESS_VARIABLE])
+}
+
+fn format_snapshots(command: &CommandAssignment) -> String {
+    let peers = command.snapshots.as_ref().expect("snapshot peers");
+    if peers.holders.is_empty() {
+        return String::new();
+    }
+    format!(", snapshots of epoch {} to {:?} from {:?}", peers.epoch, peers.neighbor, peers.holders)
 }
 
 fn format_gpus(resources: &GrantedResources) -> String {

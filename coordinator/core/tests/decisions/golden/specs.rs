@@ -5,7 +5,7 @@ use std::num::NonZeroU32;
 use std::path::Path;
 
 use api::job::{BestMode, Determinism, DeviceKind, ElasticRange, JobSpec, KeepBest, RankCount};
-use api::spec::command::CommandSpec;
+use api::spec::command::{CommandSpec, GROUP_SIZE_VARIABLE};
 use api::spec::limit::TimeLimit;
 
 use super::args::{ScriptArgs, nonzero_option, parse_number};
@@ -38,6 +38,10 @@ pub(super) fn command_spec(name: &str, args: &ScriptArgs<'_>) -> CommandSpec {
     let mut spec: CommandSpec = serde_json::from_value(spec).expect("a command");
     if let Some(module) = args.options.get("module") {
         spec.argv = CommandSpec::from_module(spec.name.clone(), module, [""; 0]).argv;
+    }
+
+    if let Some(size) = args.options.get("group") {
+        spec.environment.insert(GROUP_SIZE_VARIABLE.into(), (*size).into());
     }
 
     let mut recovery = CommandSpec::DEFAULT_RECOVERY;

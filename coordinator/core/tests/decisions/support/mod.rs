@@ -312,6 +312,7 @@ pub fn worker_hello(name: &str, slots: u32) -> WorkerHello {
         accepts_task_secrets: true,
         has_rank_sockets: true,
         level: CommandSpec::LEVEL,
+        snapshot_address: None,
         isolation: api::protocol::tenant::IsolationSupport {
             can_confine: true,
             ..Default::default()

@@ -171,7 +171,19 @@ fn check_gang(Workload { id, spec, status, .. }: &Workload<WorkloadSpec>) {
 
         let expected: Vec<u32> = (0..ranks.len() as u32).collect();
         assert_eq!(ranks, expected, "ranks are numbered without gaps: `{id}` {status:?}");
-        let is_sorted = status.gang.iter().map(|placement| &placement.worker).is_sorted();
+
+        // A replica group keeps consecutive ranks, so the order holds within each group.
+        let group_size = match spec {
+            WorkloadSpec::Command(command) if command.group_size() > 1 => {
+                command.group_size() as usize
+            }
+            _ => ranks.len(),
+        };
+        assert!(ranks.len().is_multiple_of(group_size), "a group is incomplete: `{id}` {status:?}");
+        let is_sorted = status
+            .gang
+            .chunks(group_size)
+            .all(|group| group.iter().map(|placement| &placement.worker).is_sorted());
         assert!(is_sorted, "ranks are numbered worker by worker: `{id}` {status:?}");
     }
 

@@ -12,6 +12,7 @@ use coordinator_core::kinds::model::{self, Model, ModelFiles};
 use serde_json::Value;
 use serve::DESCRIPTOR_FILE;
 use store::keys;
+use worker::{MODEL_SERVER_FILE, parse_model_server};
 
 use crate::args::GlobalArgs;
 use crate::commands::{import, run};
@@ -58,7 +59,7 @@ pub(super) fn reject_unimported_model(path: &Path) -> Result<()> {
 
 /// Returns whether a folder contains a file that only model folders have.
 pub(super) fn has_model_marker(folder: &Path) -> bool {
-    [DESCRIPTOR_FILE, MLFLOW_MODEL_FILE, ALGORITHM_FILE, ENVIRONMENT_FOLDER]
+    [DESCRIPTOR_FILE, MLFLOW_MODEL_FILE, ALGORITHM_FILE, ENVIRONMENT_FOLDER, MODEL_SERVER_FILE]
         .iter()
         .any(|it| folder.join(it).exists())
 }
@@ -98,7 +99,8 @@ pub(super) fn detect_model(path: &Path) -> Result<(String, Option<CommandSpec>)>
         // Check the content, because XGBoost models are often saved as model.json too.
         false => descriptor.is_ok_and(|json| serve::read_descriptor(&json).is_ok()),
     };
-    if is_built_in {
+    let server_file = folder.join(MODEL_SERVER_FILE);
+    if is_built_in && !server_file.exists() {
         return Ok(("built-in".into(), None));
     }
 
@@ -120,7 +122,12 @@ pub(super) fn detect_model(path: &Path) -> Result<(String, Option<CommandSpec>)>
         return Ok(("mlflow".into(), Some(mlflow::logged_model_command(name))));
     }
 
-    let mut program = CommandSpec { sagemaker: true, ..CommandSpec::new(name, Vec::new()) };
+    let mut program = match fs::read(&server_file) {
+        Ok(json) => {
+            parse_model_server(name, &json).or_usage(format!("`{}`", server_file.display()))?
+        }
+        Err(_) => CommandSpec { sagemaker: true, ..CommandSpec::new(name, Vec::new()) },
+    };
     program.python = find_requirements(folder)
         .map(|requirements| PythonSpec { requirements, force_reinstall: false });
     if !has_model_marker(folder) && !has_script(folder) && pretrained::folder_needs_python(folder) {

@@ -529,6 +529,7 @@ impl ValidatedPipeline {
                         global,
                         &self.folder,
                         image.as_deref(),
+                        None,
                         access,
                         store,
                     )

@@ -7,8 +7,8 @@ use api::job::{CheckpointPolicy, RecoveryPolicy};
 use api::resources::TaskResources;
 use api::rules::{Rule, Rules};
 use api::spec::command::{
-    ACTIVE_ENVIRONMENT_VARIABLES, COLD_VARIABLE, CommandSpec, ImageSpec, PythonSpec,
-    RECOVER_VARIABLE, SEARCH_PATH_VARIABLES,
+    ACTIVE_ENVIRONMENT_VARIABLES, COLD_VARIABLE, CommandSpec, GROUP_SIZE_VARIABLE,
+    HANG_MIN_VARIABLE, ImageSpec, PythonSpec, RECOVER_VARIABLE, SEARCH_PATH_VARIABLES,
 };
 use api::spec::limit::TimeLimit;
 use api::{JobSpec, Name, Secret};
@@ -56,14 +56,11 @@ pub fn build_spec(args: &RunArgs) -> Result<CommandSpec> {
     }
 
     let folder = std::env::current_dir().ok();
-    let flag_variables = [(COLD_VARIABLE, args.cold), (RECOVER_VARIABLE, args.recover)];
-    let flag_variables = flag_variables.into_iter().filter(|(_, is_on)| *is_on);
-    let flag_variables = flag_variables.map(|(name, _)| Ok((name.to_owned(), "1".to_owned())));
     let environment = args
         .env
         .iter()
         .map(|text| parse_variable(text))
-        .chain(flag_variables)
+        .chain(flag_variables(args).into_iter().map(Ok))
         .collect::<Result<_>>()?;
 
     let ranks = args.ranks;
@@ -104,6 +101,18 @@ pub fn build_spec(args: &RunArgs) -> Result<CommandSpec> {
         tags: args.tag.iter().map(|text| parse_tag(text)).collect::<Result<_>>()?,
         ..CommandSpec::new(name, args.command.clone())
     })
+}
+
+/// Returns the variables through which flags reach the program.
+fn flag_variables(args: &RunArgs) -> Vec<(String, String)> {
+    let hang_min = args.hang_min.filter(|_| args.recover);
+    let variables = [
+        (COLD_VARIABLE, args.cold.then(|| "1".to_owned())),
+        (RECOVER_VARIABLE, args.recover.then(|| "1".to_owned())),
+        (HANG_MIN_VARIABLE, hang_min.map(|span| span.0.as_secs_f64().to_string())),
+        (GROUP_SIZE_VARIABLE, args.group_size.map(|size| size.to_string())),
+    ];
+    variables.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?))).collect()
 }
 
 fn recovery_policy(args: &RunArgs) -> Option<Box<RecoveryPolicy>> {

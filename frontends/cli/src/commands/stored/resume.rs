@@ -4,7 +4,7 @@
 use api::job::RankCount;
 use api::protocol::stored::{RunFilter, StoredRun};
 use api::records::{DEFAULT_PROJECT, JobStatus, KIND_JOB, Phase};
-use api::spec::command::{CommandSpec, KIND_COMMAND};
+use api::spec::command::{BINARY_COPY_VARIABLE, CommandSpec, KIND_COMMAND};
 use api::{ExitClass, WorkloadSpec};
 use client::{ClientError, ClusterClient, Optional};
 use coordinator_core::kinds::team::Project;
@@ -13,8 +13,8 @@ use super::adopt::{LaunchedRun, adopt_run};
 use super::{data, lookup};
 use crate::args::{GlobalArgs, ResumeArgs};
 use crate::commands::job_file::apply_resume_overrides;
-use crate::commands::{run, source};
-use crate::context::ClusterAccess;
+use crate::commands::{binary, run, source};
+use crate::context::{ClusterAccess, cluster_dir};
 use crate::error::{CliError, Result};
 use crate::output;
 
@@ -193,9 +193,23 @@ async fn restore_code(
     if !access.is_local() && !command.shell.is_empty() {
         command.shell.clear();
         if let Some(folder) = command.folder.as_ref().filter(|_| command.source.is_none()) {
-            command.source =
-                Some(source::upload_folder(global, folder, None, access, &store_config).await?);
+            let binary = binary::binary_to_upload(command);
+            let source_id = source::upload_folder(
+                global,
+                folder,
+                None,
+                binary.as_deref(),
+                access,
+                &store_config,
+            )
+            .await?;
+            command.source = Some(source_id);
         }
+    }
+
+    // The other cluster's copy of the binary may be lost with its folder.
+    if command.source.is_none() && command.shell.contains_key(BINARY_COPY_VARIABLE) {
+        binary::keep_local_copy(command, &cluster_dir(global));
     }
     Ok(())
 }

@@ -11,12 +11,34 @@ use api::protocol::session::{
     Assignment, ExitCause, RankReport, StopCause, TaskEvent, WorkerMessage,
 };
 use api::records::ProcessMode;
-use api::spec::command::PROGRAM_FINGERPRINT;
+use api::spec::command::{GROUP_ADDRESS_VARIABLE, GROUP_RANK_VARIABLE, PROGRAM_FINGERPRINT};
 use coordinator_core::LeaderInput;
 
 use super::World;
 use super::processes::{ProcessStage, SimulatedProcess, killed_by_signal};
 use crate::support::step_metrics;
+
+/// Asserts that each replica group has the processes that started together, in the same order.
+fn check_replica_groups(mut ranks: Vec<&SimulatedProcess>) {
+    ranks.sort_by_key(|process| process.rank);
+    let specs: Vec<_> = ranks.iter().filter_map(|process| process.command()).collect();
+    let group_size = specs.first().map_or(1, |spec| spec.group_size() as usize);
+    if group_size == 1 {
+        return;
+    }
+
+    let mut addresses = BTreeSet::new();
+    for group in specs.chunks(group_size) {
+        assert_eq!(group.len(), group_size, "a replica group is incomplete");
+        let address = &group[0].environment[GROUP_ADDRESS_VARIABLE];
+        assert!(addresses.insert(address), "two replica groups meet at {address}");
+
+        for (position, spec) in group.iter().enumerate() {
+            assert_eq!(spec.environment[GROUP_ADDRESS_VARIABLE], *address);
+            assert_eq!(spec.environment[GROUP_RANK_VARIABLE], position.to_string());
+        }
+    }
+}
 
 impl World {
     /// Advances a rank or a spare (standby process) by one stage.
@@ -115,6 +137,7 @@ impl World {
             members().all(|it| it.restore_step == checkpoint_step),
             "other checkpoints: `{task}`"
         );
+        check_replica_groups(members().collect());
         let newest_state = members().filter_map(|it| it.state_step).max();
 
         // A generation that keeps surviving processes exists only to reuse the state that they

@@ -1,0 +1,87 @@
+"""Interrupts `loop.py` after every step, and compares the result. Usage, in each process: every_step.py FOLDER.
+
+Checkpoints go to files, so that one process can run many cases.
+"""
+
+import contextlib
+import importlib.util
+import io
+import os
+import sys
+from pathlib import Path
+
+import torch
+from accelerate.state import GradientState
+from loop import train
+
+from cohort.torch import accelerate_loop, notices
+
+CASES = {
+    "shuffled": {},
+    "one step in an epoch": {"batches": 2},
+    "seedable sampler": {"config": {"use_seedable_sampler": True}},
+    "split batches": {"batches": 3, "config": {"split_batches": True}},
+    "stream": {"is_stream": True},
+    "workers": {"batches": 3, "loader_options": {"num_workers": 1}},
+    "persistent workers": {
+        "batches": 3,
+        "noise": 0,
+        "loader_options": {"num_workers": 1, "persistent_workers": True},
+    },
+}
+if importlib.util.find_spec("torchdata"):
+    CASES["stateful loader"] = {"config": {"use_stateful_dataloader": True}}
+
+
+class Crash(Exception):
+    pass
+
+
+def start(name, options, crash_step=None):
+    """Runs the loop as if in a new process. Returns None if it has crashed."""
+
+    def after_step(step):
+        if step == crash_step:
+            raise Crash
+
+    accelerate_loop._Loop.is_installed = False
+    GradientState._reset_state()
+    folder = Path(sys.argv[1], f"{name}-{notices.world_size()}")
+    with contextlib.suppress(Crash), contextlib.redirect_stdout(io.StringIO()):
+        return train({"folder": folder, "every_steps": 1}, after_step, **options)
+
+
+def expect_refusal(text, function, *arguments):
+    try:
+        function(*arguments)
+    except SystemExit as error:
+        assert text in str(error), error
+    else:
+        raise AssertionError(f"not refused: {text}")
+
+
+os.environ.pop("COHORT_RANK_SOCKET", None)
+for name, options in CASES.items():
+    _, expected = train(None, **options)
+    crash_step = 2
+    with contextlib.redirect_stderr(io.StringIO()) as warnings:
+        while not (result := start(name, options, crash_step)):
+            crash_step += 1
+    assert result == (crash_step - 2, expected), (name, crash_step, result)
+    assert "warning:" not in warnings.getvalue(), warnings.getvalue()
+    print(f"equal: {name}")
+
+expect_refusal("called twice", train, {"every_steps": 1})
+expect_refusal("the loader's length is 6, but was 5", start, "shuffled", {"batches": 6})
+expect_refusal("the loader has 2 batches", start, "stream", {"is_stream": True, "batches": 2})
+with contextlib.redirect_stderr(io.StringIO()) as warnings:
+    start("shuffled", {"noise": 0.2})
+assert "the batch after step 8 differs" in warnings.getvalue(), warnings.getvalue()
+
+if notices.world_size() == 2:
+    accelerate_loop._Loop.is_installed = False
+    single_process = {"folder": Path(sys.argv[1], "shuffled-1")}
+    expect_refusal("the number of processes is 2, but was 1", train, single_process)
+    expect_refusal("even_batches", start, "uneven", {"config": {"even_batches": False}})
+    torch.distributed.barrier()
+    torch.distributed.destroy_process_group()

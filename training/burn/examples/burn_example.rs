@@ -1,0 +1,1 @@
+../../../examples/burn/src/main.rs
