@@ -139,7 +139,8 @@ def _data_parallel_members(sharded: Any, gathered: Any) -> tuple[int, ...]:
         )
 
     tensor_coordinates = mesh.get_coordinate()[data_dimensions:]
-    return tuple(mesh.mesh[(..., *tensor_coordinates)].flatten().tolist())
+    index = (..., *tensor_coordinates)
+    return tuple(mesh.mesh[index].flatten().tolist())
 
 
 def find_unequal_copies(state: TrainingState, replica: ReplicaGroup) -> list[str]:
