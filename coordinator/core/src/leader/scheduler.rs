@@ -88,6 +88,12 @@ impl Scheduler {
         if !workload.gang().is_empty() {
             self.starting_workloads.insert(workload.id.clone());
         }
+
+        // A release is planned for one gang. Applied to the next, it would shrink the job again,
+        // even below its minimum. The next cycle plans another one if slots are still missing.
+        if previous.is_some_and(|previous| previous.generation() != workload.generation()) {
+            self.pending_rank_releases.remove(&workload.id);
+        }
     }
 
     /// Notes that a slot is free, and that the workload may now have a placement without a task.
