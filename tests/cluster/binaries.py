@@ -202,6 +202,13 @@ def model_server():
             expect("hello argument on weights", cluster(f"predict {name} --input request.json"))
             cluster(f"stop {name}")
 
+        (model / "server").write_text("#!/bin/sh\necho 'Error: no weights' >&2\nexit 1\n")
+        command = [CLUSTER, "deploy", "./files", "--name", "broken"]
+        with subprocess.Popen(command, cwd=PROJECT, stderr=subprocess.PIPE, text=True) as deploy:
+            assert any("Error: no weights" in line for line in deploy.stderr)
+            deploy.terminate()
+        cluster("stop broken --endpoint")
+
         server_file.write_text('{"command": []}')
         expect("`command` is empty", cluster("deploy ./files", code=2))
         output = cluster(f"run --name invalid -- {save_model}")

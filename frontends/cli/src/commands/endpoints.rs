@@ -6,6 +6,7 @@
 mod asynchronous;
 mod multi_model;
 mod rollout;
+mod server_exit;
 mod serverless;
 mod settings;
 
@@ -178,11 +179,18 @@ pub async fn deploy(global: &GlobalArgs, args: &DeployArgs) -> Result<()> {
             deploy_edit(args, model.to_string(), &files_uri).into_request(name.clone()),
         )
         .await?;
+
+    let deployment = async {
+        tokio::select! {
+            result = rollout::follow_rollout(&client, &updated_endpoint) => result?,
+            never = print_wait_reasons(&client, &name) => match never {},
+        }
+        wait_and_report(global, &access, &client, &name, args.caution.is_shadow()).await
+    };
     tokio::select! {
-        result = rollout::follow_rollout(&client, &updated_endpoint) => result?,
-        never = print_wait_reasons(&client, &name) => match never {},
+        result = deployment => result,
+        never = server_exit::print_first_exit(&client, &updated_endpoint) => match never {},
     }
-    wait_and_report(global, &access, &client, &name, args.caution.is_shadow()).await
 }
 
 /// Runs `cluster rollback ENDPOINT`.
