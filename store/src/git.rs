@@ -13,14 +13,19 @@ const GIT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Returns the commit, branch and remote, and whether tracked files have changed. Returns `None` if
 /// git or a repository is missing.
 pub async fn git_state(folder: &Path) -> Option<Box<GitState>> {
+    git_state_with(folder, |_| ()).await
+}
+
+/// Like [`git_state`], but calls `configure` on each git command before adding its arguments.
+pub async fn git_state_with(folder: &Path, configure: fn(&mut Command)) -> Option<Box<GitState>> {
     let folder = folder.canonicalize().ok()?;
     folder.ancestors().find(|ancestor| ancestor.join(".git").exists())?;
 
     let (commit, branch, remote, changes) = tokio::join!(
-        run_git(&folder, &["rev-parse", "--quiet", "--verify", "HEAD"]),
-        run_git(&folder, &["symbolic-ref", "--quiet", "--short", "HEAD"]),
-        run_git(&folder, &["ls-remote", "--get-url"]),
-        run_git(&folder, &["status", "--porcelain", "--untracked-files=no"]),
+        run_git(&folder, &["rev-parse", "--quiet", "--verify", "HEAD"], configure),
+        run_git(&folder, &["symbolic-ref", "--quiet", "--short", "HEAD"], configure),
+        run_git(&folder, &["ls-remote", "--get-url"], configure),
+        run_git(&folder, &["status", "--porcelain", "--untracked-files=no"], configure),
     );
 
     let remote = remote.as_deref().map(without_credentials);
@@ -34,11 +39,14 @@ pub async fn git_changes(folder: &Path, commit: &str) -> Option<Vec<String>> {
     // Accept only hex, so that git cannot parse the commit as an option.
     let commit = Some(commit).filter(|it| it.bytes().all(|byte| byte.is_ascii_hexdigit()))?;
     let arguments = ["diff", "--name-only", "--no-renames", "--relative", "-z", commit, "--"];
-    Some(run_git(folder, &arguments).await?.split_terminator('\0').map(String::from).collect())
+    let paths = run_git(folder, &arguments, |_| ()).await?;
+    Some(paths.split_terminator('\0').map(String::from).collect())
 }
 
-async fn run_git(folder: &Path, arguments: &[&str]) -> Option<String> {
+async fn run_git(folder: &Path, arguments: &[&str], configure: fn(&mut Command)) -> Option<String> {
     let mut git = Command::new("git");
+    configure(&mut git);
+
     // Taking a lock could break the user's concurrent git commands.
     git.arg("--no-optional-locks").args(arguments).current_dir(folder);
     // If a git hook started the cluster, these variables point to the hook's repository.

@@ -67,7 +67,7 @@ pub use encryption::task_secrets::{build_task_secrets, decrypt_for_project};
 pub use encryption::tickets::{TicketKind, app_link, app_secret};
 pub use encryption::worker_key::{WorkerKey, fingerprint};
 pub use error::{StoreError, StoreLocation};
-pub use git::{git_changes, git_state};
+pub use git::{git_changes, git_state, git_state_with};
 pub use nonce::nonce;
 pub use packages::{read_packages, save_packages};
 pub use publish::publish;

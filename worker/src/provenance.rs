@@ -5,6 +5,7 @@
 //! determined is omitted without affecting the process.
 
 pub(crate) mod code;
+mod git;
 
 use std::collections::BTreeMap;
 use std::io::Read;
@@ -257,7 +258,7 @@ async fn source_provenance(
                 let id = ok_or_warn(save_source(&store, &root, tree, |_| (), &mut |_| ()).await)?;
                 Some((ok_or_warn(FileTree::load_source(&store, &id).await)?.content_digest(), id))
             });
-            tokio::join!(store::git_state(&folder), run_as.run(snapshot))
+            tokio::join!(git::read_state(folder, &run_as), run_as.run(snapshot))
         }
     };
 

@@ -4,7 +4,8 @@
 //! The worker restores, saves, reads and deletes files in folders where a program can create
 //! symlinks at any time. As root, the worker could be tricked into touching any host file, so this
 //! work runs on a runtime whose threads belong to the user. Only their effective user ID changes.
-//! These threads must not spawn processes, which would inherit root as their real user ID.
+//! A process that these threads spawn inherits root as its real user ID, and must drop it before
+//! `exec`, as `provenance/git.rs` does.
 
 #![allow(
     unsafe_code,
