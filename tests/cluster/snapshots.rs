@@ -42,6 +42,11 @@ fn the_store_is_used_if_a_shard_is_in_no_workers_memory() {
 }
 
 #[test]
+fn a_resume_warns_about_a_snapshot_that_was_not_uploaded() {
+    run_scenario("stop_during_restart");
+}
+
+#[test]
 fn unusual_state_resumes_exactly() {
     run_scenario("unusual_state");
 }

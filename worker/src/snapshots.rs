@@ -24,7 +24,7 @@ use std::time::{Duration, Instant};
 use api::protocol::data_plane::DataPlane;
 use api::spec::command::SnapshotPeers;
 use api::units::ByteSize;
-use api::{Name, Secret, lock};
+use api::{Name, Secret, Step, lock};
 use tokio::net::TcpListener;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -52,6 +52,8 @@ pub(crate) struct Snapshots {
 struct Registration {
     snapshots: Arc<CommandSnapshots>,
     last_used: Instant,
+    /// The step of the last snapshot before a resume, until the user has been told about it.
+    discarded_step: Option<Step>,
 }
 
 impl Snapshots {
@@ -96,20 +98,39 @@ impl Snapshots {
             Credentials { command: name.clone(), epoch: peers.epoch, secret: secret.clone() };
 
         let mut commands = lock(&self.commands);
+        if let Some(existing) = commands.get_mut(name)
+            && existing.snapshots.credentials == credentials
+        {
+            existing.snapshots.set_peers(peers.clone());
+            existing.last_used = Instant::now();
+            return;
+        }
+
         // A resumed command, or a new one of the same name, must not find the earlier shards.
-        let existing = commands.remove(name).map(|registration| registration.snapshots);
-        let snapshots = match existing.filter(|existing| existing.credentials == credentials) {
-            Some(existing) => existing,
-            None => Arc::new(CommandSnapshots::new(
-                address,
-                credentials,
-                self.transport.clone(),
-                self.budget.clone(),
-            )),
-        };
+        let discarded_step =
+            commands.get(name).and_then(|earlier| *lock(&earlier.snapshots.last_saved_step));
+        let snapshots = Arc::new(CommandSnapshots::new(
+            address,
+            credentials,
+            self.transport.clone(),
+            self.budget.clone(),
+        ));
 
         snapshots.set_peers(peers.clone());
-        commands.insert(name.clone(), Registration { snapshots, last_used: Instant::now() });
+        let registration = Registration { snapshots, last_used: Instant::now(), discarded_step };
+        commands.insert(name.clone(), registration);
+    }
+
+    /// Returns a warning, once, if a resumed command had a snapshot newer than its last upload.
+    pub(crate) fn take_resume_warning(&self, name: &Name, uploaded_step: Step) -> Option<String> {
+        let discarded_step = lock(&self.commands).get_mut(name)?.discarded_step.take()?;
+        (discarded_step > uploaded_step).then(|| {
+            format!(
+                "warning: resuming from step {}, because the checkpoint of step {} was only in \
+                 memory when the command ended",
+                uploaded_step.0, discarded_step.0
+            )
+        })
     }
 
     /// Returns a command's snapshots. They do not expire while the caller holds them.

@@ -129,6 +129,7 @@ def fsdp_notice():
     finish()
     assert_every_step_ran_once()
     assert "Traceback" not in logs(), logs()
+    assert "only in memory" not in logs(), logs()
 
 
 def hsdp_notice():
@@ -183,6 +184,27 @@ def incomplete_snapshot():
     assert recorded("starts") == ["0 None 2", "4 store 2"], logs()
     for text in ["is not kept in memory", "no copy on another host", "worker.snapshot_memory"]:
         assert text in logs(), logs()
+
+
+def stop_during_restart():
+    pause_at(10)
+    start_training("fsdp")
+    wait_for("the upload", lambda: status().get("checkpoint"))
+    wait_for("step 10", lambda: "10" in recorded("steps"))
+
+    pause_at("start")
+    old_pid = recorded("pid-1")
+    kill_rank()
+    wait_for("the restart", lambda: recorded("pid-1") != old_pid)
+    cluster.run("stop", "job")
+    wait_for("the stop", lambda: status()["phase"] == "stopped")
+
+    for pause in folder.glob("pause-*"):
+        pause.unlink()
+    cluster.run("resume", "job")
+    finish()
+    assert recorded("starts") == ["0 None 2", "4 store 2"], logs()
+    assert "resuming from step 4, because the checkpoint of step 8" in logs(), logs()
 
 
 def unusual_state():

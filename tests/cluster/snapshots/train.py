@@ -1,6 +1,7 @@
 """Trains a sharded model, and compares it with an unsharded one. Usage: train.py FOLDER LAYOUT.
 
-Files in FOLDER steer the script: `pause-STEP` holds it after that step, and `finish` ends it.
+Files in FOLDER steer the script: `pause-STEP` holds it after that step, `pause-start` holds it before it loads
+a checkpoint, and `finish` ends it.
 """
 
 import os
@@ -91,6 +92,9 @@ def record(name, line):
 
 dist.init_process_group("gloo")
 (FOLDER / f"pid-{dist.get_rank()}").write_text(str(os.getpid()))
+while (FOLDER / "pause-start").exists():
+    time.sleep(0.05)
+
 model, optimizer, scheduler = create_training(LAYOUT)
 saver_class = PlainDcp if LAYOUT == "tensor" else cohort.torch.Checkpointer
 checkpointer = saver_class(model, optimizer, state={"scheduler": scheduler}, upload_seconds=3600)

@@ -7,8 +7,8 @@ use std::net::SocketAddr;
 use std::sync::Mutex;
 use std::time::Duration;
 
-use api::lock;
 use api::spec::command::SnapshotPeers;
+use api::{Step, lock};
 use futures::future::join_all;
 
 use super::cache::{BLOCK_BYTES, MemoryBudget, Shard, ShardCache, ShardId, verify_blocks};
@@ -22,6 +22,8 @@ pub(crate) struct CommandSnapshots {
     pub(crate) address: SocketAddr,
     pub(super) credentials: Credentials,
     pub(super) cache: Mutex<ShardCache>,
+    /// The step that this worker's ranks saved last, even if its shards have been freed.
+    pub(super) last_saved_step: Mutex<Option<Step>>,
     transport: Transport,
     peers: Mutex<SnapshotPeers>,
 }
@@ -34,7 +36,14 @@ impl CommandSnapshots {
         budget: MemoryBudget,
     ) -> Self {
         let cache = Mutex::new(ShardCache::new(budget));
-        Self { address, credentials, cache, transport, peers: Mutex::default() }
+        Self {
+            address,
+            credentials,
+            cache,
+            last_saved_step: Mutex::default(),
+            transport,
+            peers: Mutex::default(),
+        }
     }
 
     pub(super) fn set_peers(&self, peers: SnapshotPeers) {
@@ -58,6 +67,7 @@ impl CommandSnapshots {
         }
 
         lock(&self.cache).insert(id, Shard { buffer, checksums });
+        *lock(&self.last_saved_step) = Some(id.snapshot.step);
         Ok(())
     }
 

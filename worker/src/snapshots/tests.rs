@@ -90,6 +90,26 @@ async fn another_secret_or_epoch_is_refused() {
 }
 
 #[tokio::test]
+async fn a_resume_warns_once_about_a_snapshot_that_was_not_uploaded() {
+    let worker = TestWorker::start().await;
+    let start = |epoch| worker.join(worker.address, epoch, "secret");
+    let warning = |uploaded| worker.snapshots.take_resume_warning(&command_name(), Step(uploaded));
+
+    keep(&start(1), shard_id(8, 0)).expect("kept");
+    start(1);
+    assert_eq!(warning(4), None, "a restart keeps the snapshot");
+
+    worker.snapshots.release(&command_name());
+    start(2);
+    assert!(warning(4).expect("a warning").contains("step 8 was only in memory"));
+    assert_eq!(warning(4), None);
+
+    keep(&start(2), shard_id(12, 0)).expect("kept");
+    start(3);
+    assert_eq!(warning(12), None, "the last step was uploaded");
+}
+
+#[tokio::test]
 async fn a_damaged_copy_is_refused_and_replaced() {
     let first = TestWorker::start().await;
     let second = TestWorker::start().await;

@@ -17,7 +17,7 @@ use hmac::{Hmac, KeyInit, Mac};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use sha2::Sha256;
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
@@ -28,6 +28,8 @@ pub(super) const STALL_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_HANDSHAKE_BYTES: u32 = 1 << 10;
 /// Enough for the checksums of a shard of 350 GiB.
 const MAX_MESSAGE_BYTES: u32 = 16 << 20;
+/// rustls reads 4 KiB at a time. Without a buffer, those system calls cost more than the copy.
+const TLS_READ_BUFFER_BYTES: usize = 128 << 10;
 
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
@@ -75,7 +77,7 @@ impl Credentials {
     }
 }
 
-trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
+pub(super) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
@@ -104,12 +106,13 @@ impl Transport {
         socket.set_nodelay(true)?;
         let stream: Box<dyn Stream> = match &self.tls {
             Some((connector, _)) => {
+                let socket = BufReader::with_capacity(TLS_READ_BUFFER_BYTES, socket);
                 Box::new(connector.connect(cluster_server_name(), socket).await?)
             }
             None => Box::new(socket),
         };
 
-        let mut connection = Connection { stream, message_limit: MAX_HANDSHAKE_BYTES };
+        let mut connection = Connection::new(stream);
         connection.authenticate_server(credentials).await?;
         Ok(connection)
     }
@@ -118,10 +121,13 @@ impl Transport {
     pub(super) async fn accept(&self, socket: TcpStream) -> io::Result<Connection> {
         socket.set_nodelay(true)?;
         let stream: Box<dyn Stream> = match &self.tls {
-            Some((_, acceptor)) => Box::new(acceptor.accept(socket).await?),
+            Some((_, acceptor)) => {
+                let socket = BufReader::with_capacity(TLS_READ_BUFFER_BYTES, socket);
+                Box::new(acceptor.accept(socket).await?)
+            }
             None => Box::new(socket),
         };
-        Ok(Connection { stream, message_limit: MAX_HANDSHAKE_BYTES })
+        Ok(Connection::new(stream))
     }
 }
 
@@ -131,7 +137,14 @@ pub(super) struct Connection {
 }
 
 impl Connection {
-    async fn authenticate_server(&mut self, credentials: &Credentials) -> io::Result<()> {
+    pub(super) fn new(stream: Box<dyn Stream>) -> Self {
+        Self { stream, message_limit: MAX_HANDSHAKE_BYTES }
+    }
+
+    pub(super) async fn authenticate_server(
+        &mut self,
+        credentials: &Credentials,
+    ) -> io::Result<()> {
         let nonce = random_hex::<16>().map_err(io::Error::other)?;
         self.send(Greeting { command: credentials.command.clone(), nonce: nonce.clone() }).await?;
         let server_nonce: String = self.receive().await?;

@@ -66,6 +66,13 @@ pub(super) fn build_program(
     let machine = host_share(&assignment, replica, context);
     let mut notes = machine.shortfall_notes(&assignment.spec);
 
+    if !assignment.spare {
+        let uploaded_step = assignment.restore.as_ref().map(|it| it.step).unwrap_or_default();
+        let warning = context.snapshots.take_resume_warning(&task.workload, uploaded_step);
+        // In the first generation, the snapshot was that of a deleted command with the same name.
+        notes.extend(warning.filter(|_| assignment.generation.0 > 1));
+    }
+
     let network = assignment
         .spec
         .network_isolation
