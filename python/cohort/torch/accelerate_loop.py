@@ -1,13 +1,15 @@
 """Saves and resumes a training loop that uses Hugging Face's Accelerate. See docs/guides/accelerate.md.
 
 A checkpoint is saved when the script gets the next batch after an update. The script has then finished all its work
-for the step, and the epoch in which it resumes is never empty.
+for the step, and the epoch in which it resumes is never empty. No such point comes during a validation, which may
+outlast a notice, so the loop also saves before a step that a validation may follow.
 """
 
 import copy
 import functools
 import os
 import sys
+import time
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
@@ -17,7 +19,11 @@ from . import notices
 from .accelerate_loader import LoaderPass, intercept_iteration, loader_state, restore_loader
 from .checkpointer import Checkpointer
 from .dcp import StorageReader
-from .errors import raise_usage_error
+from .errors import raise_usage_error, require_int
+
+# A save before a validation must protect this much work, so that short epochs do not spend their time saving.
+MIN_UNSAVED_SECONDS = 5.0
+MIN_WORK_TO_SAVE_RATIO = 10
 
 
 class ResumePoint(NamedTuple):
@@ -34,17 +40,20 @@ def resume(
     state: Mapping[str, Any] | None = None,
     every_steps: int | None = None,
     every_seconds: float | None = None,
+    eval_steps: int | None = None,
     folder: str | os.PathLike[str] = "checkpoints",
 ) -> ResumePoint:
     """Restores what `accelerator` has prepared, and from now on saves it when due and at a notice.
 
     The next pass over the training `loader` starts with the first batch that is not trained yet. `state` names
-    further objects to keep: dicts, or objects with `state_dict` and `load_state_dict`.
+    further objects to keep: dicts, or objects with `state_dict` and `load_state_dict`. `eval_steps` is the number of
+    steps between validations, if the script validates within an epoch.
     """
+    eval_steps = None if eval_steps is None else require_int("eval_steps", eval_steps)
     _check_supported(accelerator, loader, state or {})
     _check_process_count(accelerator, folder)
 
-    loop = _Loop(accelerator, loader, state or {}, every_steps, every_seconds, folder)
+    loop = _Loop(accelerator, loader, state or {}, every_steps, every_seconds, eval_steps, folder)
     resume_point = loop.restore()
     loop.install_hooks()
     return resume_point
@@ -62,6 +71,7 @@ class _Loop:
         state: Mapping[str, Any],
         every_steps: int | None,
         every_seconds: float | None,
+        eval_steps: int | None,
         folder: str | os.PathLike[str],
     ) -> None:
         self._accelerator = accelerator
@@ -70,6 +80,7 @@ class _Loop:
         self._settings = _settings(accelerator, loader)
         self._every_steps = every_steps
         self._every_seconds = every_seconds
+        self._eval_steps = eval_steps
 
         # This process's part of the checkpoint. It is filled during a save, and from a load to the first update.
         self._saved: dict[str, Any] = {}
@@ -80,12 +91,18 @@ class _Loop:
         self._epoch = 0
         self._steps_in_epoch = 0
         self._batches_since_update = 0
+        self._batches_in_step = 0
+        self._batches_in_epoch = 0
+        self._batches_in_previous_epoch = 0
+        self._saved_at = time.monotonic()
+        self._save_seconds = 0.0
 
     def restore(self) -> ResumePoint:
         self._step = self._saved_step = self._checkpointer.load()
         if self._saved:
             self._check_settings(self._saved["settings"], "in the checkpoint", "restore the script")
             self._epoch = self._saved["epoch"]
+            self._batches_in_previous_epoch = self._saved.get("batches_in_previous_epoch", 0)
             self._script_state.restore(self._saved["script"])
         return ResumePoint(self._step, self._epoch)
 
@@ -126,6 +143,7 @@ class _Loop:
 
         self._step += 1
         self._steps_in_epoch += 1
+        self._batches_in_step = self._batches_since_update
         self._batches_since_update = 0
         self._saved.clear()
 
@@ -135,9 +153,10 @@ class _Loop:
 
     def _training_pass(self, batches: Iterator[Any]) -> Iterator[Any]:
         # A pass might only look at the data, so saving waits for its first update, unless epochs have just one.
-        can_save = self._steps_in_epoch == 1 and not self._batches_since_update
+        can_save = self._steps_in_epoch == 1 and self._batches_in_epoch == self._batches_in_step
         if self._steps_in_epoch:
             self._epoch += 1
+            self._batches_in_previous_epoch = self._batches_in_epoch
         self._steps_in_epoch = 0
         self._batches_since_update = 0
 
@@ -148,10 +167,11 @@ class _Loop:
             return
 
         while True:
-            if can_save and self._should_save():
+            if can_save and self._should_save(loader_pass.batch_index):
                 self._save(loader_pass)
 
             self._batches_since_update += 1
+            self._batches_in_epoch = loader_pass.batch_index + 1
             yield loader_pass.batch
             can_save = not self._batches_since_update
             if not loader_pass.advance():
@@ -166,10 +186,27 @@ class _Loop:
                 "be repeated or left out; seed the data's split, order and augmentation"
             )
 
-    def _should_save(self) -> bool:
+    def _may_validate_after_step(self, batch_index: int) -> bool:
+        """Returns whether a validation may follow the step that starts with this batch."""
+        if self._eval_steps and (self._step + 1) % self._eval_steps == 0:
+            return True
+        if self._loader.end_of_dataloader:
+            return True
+
+        # A stream has no length, and a script may leave each epoch early.
+        epoch_lengths = (self._settings["the loader's length"], self._batches_in_previous_epoch)
+        step_length = max(self._accelerator.gradient_accumulation_steps, self._batches_in_step)
+        return any(batch_index + count in epoch_lengths for count in range(1, step_length + 1))
+
+    def _should_save(self, batch_index: int) -> bool:
+        unsaved_seconds = time.monotonic() - self._saved_at
+        min_seconds = max(MIN_UNSAVED_SECONDS, MIN_WORK_TO_SAVE_RATIO * self._save_seconds)
+        is_at_risk = unsaved_seconds >= min_seconds and self._may_validate_after_step(batch_index)
+
+        # The processes' clocks differ, but all save if a save is due in one.
         interval = self._every_steps
         is_due = notices.should_save(
-            self._step, every_steps=interval, every_seconds=self._every_seconds
+            self._step, every_steps=1 if is_at_risk else interval, every_seconds=self._every_seconds
         )
         # A save that was due at the end of an epoch follows one step later.
         return is_due or (
@@ -184,8 +221,10 @@ class _Loop:
                 "if it is for training, combine the datasets in one loader"
             )
 
+        started_at = time.monotonic()
         self._saved.update(
             epoch=self._epoch,
+            batches_in_previous_epoch=self._batches_in_previous_epoch,
             settings=self._settings,
             position=loader_pass.position(),
             script=self._script_state.collect(),
@@ -193,6 +232,9 @@ class _Loop:
         self._checkpointer.save(self._step, upload=True)
         self._saved_step = self._step
         self._saved.clear()
+
+        self._saved_at = time.monotonic()
+        self._save_seconds = self._saved_at - started_at
 
     def _check_settings(self, expected: Mapping[str, object], when: str, advice: str) -> None:
         for name, value in _settings(self._accelerator, self._loader).items():

@@ -9,6 +9,7 @@ import io
 import os
 import sys
 from pathlib import Path
+from unittest import mock
 
 import torch
 from accelerate.state import GradientState
@@ -37,7 +38,7 @@ class Crash(Exception):
     pass
 
 
-def start(name, options, crash_step=None):
+def start(name, options, crash_step=None, **resume_options):
     """Runs the loop as if in a new process. Returns None if it has crashed."""
 
     def after_step(step):
@@ -48,7 +49,7 @@ def start(name, options, crash_step=None):
     GradientState._reset_state()
     folder = Path(sys.argv[1], f"{name}-{notices.world_size()}")
     with contextlib.suppress(Crash), contextlib.redirect_stdout(io.StringIO()):
-        return train({"folder": folder, "every_steps": 1}, after_step, **options)
+        return train({"folder": folder, "every_steps": 1} | resume_options, after_step, **options)
 
 
 def expect_refusal(text, function, *arguments):
@@ -70,6 +71,24 @@ for name, options in CASES.items():
     assert result == (crash_step - 2, expected), (name, crash_step, result)
     assert "warning:" not in warnings.getvalue(), warnings.getvalue()
     print(f"equal: {name}")
+
+# No periodic save is due, and the process dies where it would validate. An epoch has three steps.
+for name, options, eval_steps, crash_step, min_seconds, saved_step in [
+    ("end of an epoch", {"batches": 6}, None, 3, 0, 2),
+    ("end of a stream", {"is_stream": True}, None, 3, 0, 2),
+    ("end of an accumulated stream", {"is_stream": True, "batches": 6}, None, 6, 0, 5),
+    ("within an epoch", {}, 5, 5, 0, 4),
+    ("short epoch", {}, None, 3, 3600, 0),
+]:
+    limits = {"MIN_UNSAVED_SECONDS": min_seconds, "MIN_WORK_TO_SAVE_RATIO": 0}
+    # One process's clock decides for all.
+    if notices.rank() == 1:
+        limits["MIN_UNSAVED_SECONDS"] = 3600
+    with mock.patch.multiple(accelerate_loop, **limits):
+        start(name, options, crash_step, every_steps=100, eval_steps=eval_steps)
+
+    result = start(name, options, every_steps=100)
+    assert result == (saved_step, train(None, **options)[1]), (name, result)
 
 expect_refusal("called twice", train, {"every_steps": 1})
 expect_refusal("the loader's length is 6, but was 5", start, "shuffled", {"batches": 6})
