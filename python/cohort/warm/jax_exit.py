@@ -7,21 +7,29 @@ after an exception, JAX waits at a barrier for processes that may be dead.
 
 from __future__ import annotations
 
-import contextlib
 import ctypes
 import functools
 import signal
 import sys
 import threading
+import weakref
+from collections.abc import Sequence
+from importlib.machinery import PathFinder
 from types import ModuleType
 from typing import Any
 
-from .libraries import is_installed, module_attributes
+from .libraries import COHORT_PACKAGES, is_installed, module_attributes, top_level_package
 from .process import call_libc
 
 # Larger than `struct sigaction` on any platform. Its first field is the handler.
 SIGACTION_BYTES = 512
 POINTER_BYTES = ctypes.sizeof(ctypes.c_void_p)
+
+# These packages mention the check for preemption without making it.
+IGNORED_PACKAGES = ("jax", "jaxlib", "sitecustomize", *COHORT_PACKAGES)
+LIBRARY_KEYWORDS = (b"reached_preemption",)
+# A script may import Orbax only when it saves, or handle SIGTERM in one process and then tell the others.
+SCRIPT_KEYWORDS = (*LIBRARY_KEYWORDS, b"orbax", b"SIGTERM")
 
 
 def adapt(module: ModuleType) -> None:
@@ -38,8 +46,9 @@ def adapt(module: ModuleType) -> None:
         original_initialize(state, *args, **options)
 
         manager = getattr(state, "preemption_sync_manager", None)
-        if manager is not None and not source_checks_for_preemption():
+        if manager is not None and not any_module_needs_handler():
             state.preemption_sync_manager = LazyPreemptionManager(manager, program_action)
+            sys.meta_path.insert(0, ImportWatcher(state.preemption_sync_manager))
 
     @functools.wraps(original_shutdown)
     def shutdown(state: Any, *args: Any, **options: Any) -> None:
@@ -55,7 +64,7 @@ def adapt(module: ModuleType) -> None:
 
 
 class LazyPreemptionManager:
-    """Holds back JAX's SIGTERM handler until something, such as Orbax, first checks for preemption."""
+    """Holds back JAX's SIGTERM handler until the program turns out to need it."""
 
     def __init__(self, manager: Any, program_action: bytes) -> None:
         self._manager = manager
@@ -64,7 +73,11 @@ class LazyPreemptionManager:
         self._jax_action: bytes | None = get_sigterm_action()
         set_sigterm_action(program_action)
 
-    def reached_sync_point(self, *args: Any, **options: Any) -> Any:
+    @property
+    def is_holding_handler(self) -> bool:
+        return self._jax_action is not None
+
+    def install_handler(self) -> None:
         # A handler that the program has installed since would have replaced JAX's.
         if (
             self._jax_action
@@ -73,10 +86,28 @@ class LazyPreemptionManager:
         ):
             set_sigterm_action(self._jax_action)
         self._jax_action = None
+
+    def reached_sync_point(self, *args: Any, **options: Any) -> Any:
+        self.install_handler()
         return self._manager.reached_sync_point(*args, **options)
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._manager, name)
+
+
+class ImportWatcher:
+    """Inspects the modules that are imported after `initialize`, and leaves loading them to the other finders."""
+
+    def __init__(self, manager: LazyPreemptionManager) -> None:
+        # JAX destroys its manager at shutdown by dropping the last reference.
+        self._manager = weakref.ref(manager)
+
+    def find_spec(self, name: str, path: Sequence[str] | None = None, target: Any = None) -> None:
+        manager = self._manager()
+        if manager and manager.is_holding_handler:
+            spec = PathFinder.find_spec(name, path)
+            if spec and module_needs_handler(name, str(spec.origin)):
+                manager.install_handler()
 
 
 def is_exiting_with_exception() -> bool:
@@ -84,15 +115,26 @@ def is_exiting_with_exception() -> bool:
     return hasattr(sys, "last_value") and not threading.main_thread().is_alive()
 
 
-def source_checks_for_preemption() -> bool:
-    """Returns whether one of the user's modules will check, perhaps only after a long time."""
-    for module in list(sys.modules.values()):
-        path = str(module_attributes(module).get("__file__"))
-        if path.endswith(".py") and not is_installed(path):
-            with contextlib.suppress(OSError), open(path, "rb") as file:
-                if b"reached_preemption" in file.read():
-                    return True
-    return False
+def any_module_needs_handler() -> bool:
+    return any(
+        module_needs_handler(name, str(module_attributes(module).get("__file__")))
+        for name, module in list(sys.modules.items())
+    )
+
+
+def module_needs_handler(name: str, path: str) -> bool:
+    """Returns whether a module may save after SIGTERM. Its first check can come long after the signal."""
+    if not path.endswith(".py") or top_level_package(name) in IGNORED_PACKAGES:
+        return False
+
+    try:
+        with open(path, "rb") as file:
+            source = file.read()
+    except OSError:
+        return False
+
+    keywords = LIBRARY_KEYWORDS if is_installed(path) else SCRIPT_KEYWORDS
+    return any(keyword in source for keyword in keywords)
 
 
 def get_sigterm_action() -> bytes:
