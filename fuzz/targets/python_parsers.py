@@ -5,6 +5,7 @@ Any exception other than that parser's own invalid-input error is a finding.
 
 import contextlib
 import sys
+import tarfile
 from collections.abc import Callable
 from pathlib import Path
 
@@ -21,6 +22,8 @@ with atheris.instrument_imports(include=["cohort"]):
     from cohort.serving.formats import RequestError
     from cohort.serving.script import Unusable
     from cohort.serving.triton import config, server
+    from cohort.torch import file_formats
+    from cohort.torch.errors import UsageError
 
 SCRATCH = Path("scratch").absolute()
 DATABASE = Database(SCRATCH)
@@ -73,12 +76,32 @@ def fuzz_timestamp(data: bytes) -> None:
         assert iso.parse_datetime(timestamp.isoformat()) == timestamp
 
 
+def fuzz_shard(data: bytes) -> None:
+    (SCRATCH / "shard.idx").write_bytes(file_formats.MEGATRON_MAGIC + data)
+    for name, content in [("shard.bin", bytes(8)), ("shard.pack", file_formats.PACK_MAGIC + data)]:
+        (SCRATCH / name).write_bytes(content)
+        with contextlib.suppress(UsageError):
+            file_formats.split_file(SCRATCH / name, None, 2)
+
+    # Mutations would rarely get a tar header's checksum right.
+    member = tarfile.TarInfo("1.jpg")
+    member.type = data[:1] or tarfile.REGTYPE
+    member.size = len(data[1:])
+    archive = member.tobuf() + data[1:] + bytes(tarfile.RECORDSIZE)
+    for name, content in [("shard.jsonl", data), ("shard.tar", archive)]:
+        (SCRATCH / name).write_bytes(content)
+        [read_segment] = file_formats.split_file(SCRATCH / name, None, None)
+        with contextlib.suppress(UsageError):
+            list(read_segment())
+
+
 PARSERS: dict[bytes, Callable[[bytes], None]] = {
     b"flow": fuzz_flow_expression,
     b"config": fuzz_triton_config,
     b"tensors": fuzz_triton_request,
     b"docker": fuzz_dockerfile,
     b"records": fuzz_recordio,
+    b"shard": fuzz_shard,
     b"time": fuzz_timestamp,
 }
 

@@ -1,7 +1,9 @@
 """Reads the shard formats of `FileStream`. `training/data/src/text` describes the two tokenized formats."""
 
+import contextlib
 import functools
 import gzip
+import io
 import json
 import struct
 import tarfile
@@ -10,8 +12,6 @@ from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import Any
 
-import torch
-
 from .errors import raise_usage_error
 
 # Reads the samples of a file, or of a part of one.
@@ -19,21 +19,27 @@ Segment = Callable[[], Iterable[Any]]
 
 TOKEN_SEGMENT_BYTES = 8 << 20
 PARQUET_BATCH_ROWS = 256
+GZIP_MAGIC = b"\x1f\x8b"
 # The magic number with the version, the bytes per token, the tokenizer's length and the number of tokens.
 PACK_HEADER = struct.Struct("<12s4xIIQ64x")
 PACK_MAGIC = b"\x89CHPACK\n\x01\0\0\0"
-PACK_DTYPES = {1: torch.uint8, 2: torch.uint16, 4: torch.int32}
+PACK_DTYPES = {1: "uint8", 2: "uint16", 4: "int32"}
 # The magic number with the version, the type of a token and the number of sequences.
 MEGATRON_HEADER = struct.Struct("<17sBQ8x")
 MEGATRON_MAGIC = b"MMIDIDX\0\0\x01\0\0\0\0\0\0\0"
-MEGATRON_DTYPES = {
-    1: torch.uint8,
-    2: torch.int8,
-    3: torch.int16,
-    4: torch.int32,
-    5: torch.int64,
-    8: torch.uint16,
-}
+MEGATRON_DTYPES = {1: "uint8", 2: "int8", 3: "int16", 4: "int32", 5: "int64", 8: "uint16"}
+DTYPE_BYTES = {"uint8": 1, "int8": 1, "uint16": 2, "int16": 2, "int32": 4, "int64": 8}
+# What the standard library and PyArrow raise for a damaged file.
+READ_ERRORS = (
+    EOFError,
+    NotImplementedError,
+    OSError,
+    OverflowError,
+    RecursionError,
+    ValueError,
+    tarfile.TarError,
+    zlib.error,
+)
 
 
 def split_file(
@@ -42,7 +48,7 @@ def split_file(
     """Divides a file into the parts that can be read separately."""
     if read is not None:
         return [functools.partial(read, path)]
-    if path.suffix in (".pack", ".bin"):
+    if path.suffix.lower() in (".pack", ".bin"):
         return _split_tokens(path, tokens)
 
     readers = {
@@ -52,7 +58,7 @@ def split_file(
         (".parquet",): _read_parquet,
     }
     for suffixes, reader in readers.items():
-        if path.name.endswith(suffixes):
+        if path.name.lower().endswith(suffixes):
             return [functools.partial(_read_or_explain, reader, path)]
     raise_usage_error(
         f"{path} has an unknown format; expected .tar, .parquet, .jsonl, .txt, .pack or .bin: pass read= or pattern="
@@ -62,14 +68,26 @@ def split_file(
 def _read_or_explain(read: Callable[[Path], Iterable[Any]], path: Path) -> Iterator[Any]:
     try:
         yield from read(path)
-    except (ValueError, EOFError, tarfile.TarError, gzip.BadGzipFile, zlib.error) as error:
+    except READ_ERRORS as error:
+        # A failed system call may succeed after a restart. The errors of gzip and PyArrow for bad data have no number.
+        if isinstance(error, OSError) and error.errno is not None:
+            raise
         problem = str(error).partition("\n")[0]
         raise_usage_error(f"cannot read {path}: {problem}; repair or remove the file")
 
 
+@contextlib.contextmanager
+def _open_decompressed(path: Path) -> Iterator[Any]:
+    with path.open("rb") as file:
+        start = file.peek(len(GZIP_MAGIC))
+        is_compressed = path.suffix.lower() == ".gz" or start.startswith(GZIP_MAGIC)
+        if is_compressed and not start:
+            raise ValueError("it is empty")
+        yield gzip.GzipFile(fileobj=file) if is_compressed else file
+
+
 def _read_lines(path: Path) -> Iterator[str]:
-    open_file: Any = gzip.open if path.suffix == ".gz" else open
-    with open_file(path, "rt", encoding="utf-8-sig") as file:
+    with _open_decompressed(path) as content, io.TextIOWrapper(content, "utf-8-sig") as file:
         yield from (line.rstrip("\n") for line in file if line.strip())
 
 
@@ -87,18 +105,28 @@ def _read_parquet(path: Path) -> Iterator[Any]:
     except ImportError:
         raise_usage_error(f"reading {path} needs PyArrow; install `pyarrow`")
 
+    row_count = 0
     with parquet.ParquetFile(path) as file:
         for batch in file.iter_batches(PARQUET_BATCH_ROWS):
+            row_count += batch.num_rows
             yield from batch.to_pylist()
+
+        # PyArrow can skip a damaged page without an error.
+        if row_count != file.metadata.num_rows:
+            raise ValueError(f"it has {row_count} readable rows, expected {file.metadata.num_rows}")
 
 
 def _read_webdataset(path: Path) -> Iterator[Any]:
     """Combines adjacent files such as `7.jpg` and `7.cls` into a dict of bytes by extension."""
     sample: dict[str, Any] = {}
-    with tarfile.open(path, "r|*") as archive:
+    # The decompressor of `tarfile` would not verify the checksum.
+    with _open_decompressed(path) as content, tarfile.open(fileobj=content, mode="r|*") as archive:
         for member in archive:
             folder, separator, name = member.name.rpartition("/")
             stem, _, extension = name.partition(".")
+            if stem and (member.islnk() or member.issym()):
+                raise ValueError(f"`{member.name}` is a link (use `tar -h --hard-dereference`)")
+
             file = archive.extractfile(member) if member.isfile() and stem else None
             if file is None:
                 continue
@@ -107,12 +135,17 @@ def _read_webdataset(path: Path) -> Iterator[Any]:
             if sample and sample["__key__"] != key:
                 yield sample
                 sample = {}
+            if extension in sample:
+                raise ValueError(f"it has `{member.name}` twice")
             sample.update({"__key__": key, extension: file.read()})
 
         # `tarfile` takes a missing or damaged header for the end, where two blocks of zeros belong.
         stream: Any = archive.fileobj
         if stream.read(tarfile.BLOCKSIZE) != bytes(tarfile.BLOCKSIZE):
             raise ValueError("it is cut off or damaged")
+        while padding := stream.read(tarfile.RECORDSIZE):
+            if any(padding):
+                raise ValueError("it has data after the end of the archive")
     if sample:
         yield sample
 
@@ -121,8 +154,9 @@ def _split_tokens(path: Path, tokens: int | None) -> list[Segment]:
     if tokens is None:
         raise_usage_error(f"{path} holds tokens; pass the length of a sample as tokens=")
 
+    inspect = _inspect_pack if path.suffix.lower() == ".pack" else _inspect_bin
     try:
-        dtype, start, end = _inspect_pack(path) if path.suffix == ".pack" else _inspect_bin(path)
+        dtype, start, end = inspect(path)
     except (FileNotFoundError, KeyError, ValueError, struct.error):
         raise_usage_error(
             f"{path} is neither a pack nor Megatron's data with a valid .idx file; create it again, or pass read="
@@ -130,7 +164,7 @@ def _split_tokens(path: Path, tokens: int | None) -> list[Segment]:
     if end != path.stat().st_size:
         raise_usage_error(f"{path} has {path.stat().st_size} bytes; expected {end}: copy it again")
 
-    sample_bytes = tokens * dtype.itemsize
+    sample_bytes = tokens * DTYPE_BYTES[dtype]
     end -= (end - start) % sample_bytes
     segment_bytes = max(1, TOKEN_SEGMENT_BYTES // sample_bytes) * sample_bytes
     return [
@@ -141,7 +175,7 @@ def _split_tokens(path: Path, tokens: int | None) -> list[Segment]:
     ]
 
 
-def _inspect_pack(path: Path) -> tuple[torch.dtype, int, int]:
+def _inspect_pack(path: Path) -> tuple[str, int, int]:
     """Returns the type of the tokens, and the offsets at which they start and end."""
     with path.open("rb") as file:
         magic, width, tokenizer_bytes, count = PACK_HEADER.unpack(file.read(PACK_HEADER.size))
@@ -152,8 +186,8 @@ def _inspect_pack(path: Path) -> tuple[torch.dtype, int, int]:
     return PACK_DTYPES[width], start, start + count * width
 
 
-def _inspect_bin(path: Path) -> tuple[torch.dtype, int, int]:
-    index_path = path.with_suffix(".idx")
+def _inspect_bin(path: Path) -> tuple[str, int, int]:
+    index_path = path.with_suffix(".IDX" if path.suffix.isupper() else ".idx")
     with index_path.open("rb") as index:
         magic, type_code, count = MEGATRON_HEADER.unpack(index.read(MEGATRON_HEADER.size))
         if magic != MEGATRON_MAGIC or not 0 < count < index_path.stat().st_size:
@@ -166,15 +200,16 @@ def _inspect_bin(path: Path) -> tuple[torch.dtype, int, int]:
         (last_offset,) = struct.unpack("<q", index.read(8))
 
     dtype = MEGATRON_DTYPES[type_code]
-    return dtype, 0, last_offset + last_length * dtype.itemsize
+    return dtype, 0, last_offset + last_length * DTYPE_BYTES[dtype]
 
 
-def _read_tokens(
-    path: Path, offset: int, size: int, dtype: torch.dtype, tokens: int
-) -> Iterator[torch.Tensor]:
+def _read_tokens(path: Path, offset: int, size: int, dtype: str, tokens: int) -> Iterator[Any]:
+    # Imported late, so that the parsers can be fuzzed without PyTorch.
+    import torch
+
     with path.open("rb") as file:
         file.seek(offset)
         data = bytearray(file.read(size))
 
-    samples = torch.frombuffer(data, dtype=dtype).view(-1, tokens)
+    samples = torch.frombuffer(data, dtype=getattr(torch, dtype)).view(-1, tokens)
     return (samples[index].long() for index in range(len(samples)))

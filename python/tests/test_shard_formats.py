@@ -1,0 +1,91 @@
+"""The shard readers of `FileStream` return the samples that were written, or a one-line error.
+
+Reading tokens needs PyTorch, and is tested in tests/cluster/in_place/stream_cases.py.
+"""
+
+import gzip
+import io
+import json
+import random
+import tarfile
+
+import pytest
+
+from cohort.torch.errors import UsageError
+from cohort.torch.file_formats import split_file
+
+
+def read_shard(path, content):
+    path.write_bytes(content)
+    return [sample for segment in split_file(path, None, None) for sample in segment()]
+
+
+def create_tar(files, member_type=tarfile.REGTYPE):
+    output = io.BytesIO()
+    with tarfile.open(fileobj=output, mode="w") as archive:
+        for name, content in files:
+            member = tarfile.TarInfo(name)
+            member.size = len(content)
+            member.type = member_type
+            archive.addfile(member, io.BytesIO(content))
+    return output.getvalue()
+
+
+def random_shard(extension, generator):
+    """Returns some samples, and the content of a file that holds them."""
+    count = generator.randint(1, 4)
+    texts = [f"{index}" + "".join(generator.choices('aé "\u2028', k=60)) for index in range(count)]
+    if extension == "tar":
+        samples = [{"__key__": text, "jpg": generator.randbytes(700), "cls": b""} for text in texts]
+        files = [(f"{it['__key__']}.{name}", it[name]) for it in samples for name in ("jpg", "cls")]
+        return samples, create_tar(files)
+
+    lines = texts if extension == "txt" else [json.dumps(it, ensure_ascii=False) for it in texts]
+    newline = generator.choice(["\n", "\r\n", "\n\n"])
+    encoding = generator.choice(["utf-8", "utf-8-sig"])
+    return texts, newline.join(lines).encode(encoding)
+
+
+@pytest.mark.parametrize("extension", ["tar", "jsonl", "txt"])
+def test_samples_survive_a_round_trip(tmp_path, extension):
+    for seed in range(20):
+        samples, content = random_shard(extension, random.Random(seed))
+        # Parallel compressors can write several gzip members.
+        compressed = gzip.compress(content[:30]) + gzip.compress(content[30:])
+
+        assert read_shard(tmp_path / f"a.{extension}", content) == samples, seed
+        assert read_shard(tmp_path / f"a.{extension}.gz", compressed) == samples, seed
+        assert read_shard(tmp_path / f"a.{extension}.gz".upper(), compressed) == samples, seed
+
+
+@pytest.mark.parametrize("extension", ["tar", "jsonl", "txt"])
+def test_damage_to_a_compressed_shard_is_reported(tmp_path, extension):
+    path = tmp_path / f"a.{extension}.gz"
+    for seed in range(100):
+        generator = random.Random(seed)
+        samples, content = random_shard(extension, generator)
+        changed = bytearray(gzip.compress(content, mtime=0))
+        position = generator.randrange(len(changed))
+        changed[position] ^= 1 << generator.randrange(8)
+
+        for damaged in (changed, changed[:position]):
+            try:
+                assert read_shard(path, damaged) == samples, seed
+            except UsageError as error:
+                assert str(path) in str(error) and "\n" not in str(error), seed
+
+
+BAD_SHARDS = {
+    "joined.tar": (create_tar([("1.jpg", b"a")]) * 2, "after the end"),
+    "repeated.tar": (create_tar([("1.jpg", b"a"), ("1.jpg", b"b")]), "twice"),
+    "linked.tar": (create_tar([("1.jpg", b"")], tarfile.LNKTYPE), "is a link"),
+    "empty.txt.gz": (b"", "is empty"),
+    "deep.jsonl": (b"[" * 1_000_000, "cannot read"),
+}
+
+
+@pytest.mark.parametrize("name", BAD_SHARDS)
+def test_samples_are_not_dropped_silently(tmp_path, name):
+    content, message = BAD_SHARDS[name]
+    with pytest.raises(UsageError, match=message):
+        read_shard(tmp_path / name, content)
