@@ -183,9 +183,16 @@ def estimator():
         __import__("sitecustomize")
 
         import boto3
+        from sagemaker.inputs import TrainingInput
         from sagemaker.sklearn import SKLearn
 
-        boto3.client("s3", endpoint_url=os.environ["AWS_ENDPOINT_URL"]).create_bucket(Bucket="mine")
+        s3 = boto3.client("s3", endpoint_url=os.environ["AWS_ENDPOINT_URL"])
+        s3.create_bucket(Bucket="mine")
+        shards = {"0.csv": "1,2", "1.csv": "3,4"}
+        for name, content in shards.items():
+            s3.put_object(Bucket="mine", Key=f"shards/{name}", Body=content)
+        channel = TrainingInput("s3://mine/shards", distribution="ShardedByS3Key")
+
         shutil.copytree(PACKAGES, CODE / "site-packages")
         private_folder = Path(f"/var/tmp/{FOLDER.name}-cache")
         SKLearn(
@@ -201,10 +208,10 @@ def estimator():
                 "LIBRARY_CACHE": str(private_folder),
                 "PRIVATE_FILES": f"{private_folder}/used /opt/ml/code/used",
             },
-        ).fit(job_name="estimator", wait=False)
+        ).fit({"train": channel}, job_name="estimator", wait=False)
 
         job = Job(cluster, "estimator")
-        job.restart()
+        assert job.restart()["inputs"] == shards
         assert job.restart()["recovers"]
         job.stop()
         assert not private_folder.exists(), "the fork server has written to the host"

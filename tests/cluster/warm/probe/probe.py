@@ -38,6 +38,7 @@ report = {
     "pid": os.getpid(),
     "is_warm": os.getpid() != library.IMPORTER,
     "settings": library.SETTINGS,
+    "inputs": {path.name: path.read_text() for path in Path("/opt/ml/input/data/train").glob("*")},
     "recovers": "_cohort.recover" in sys.modules,
 }
 print("report " + json.dumps(report))
