@@ -304,6 +304,11 @@ class _HuggingFaceSession(DataSession):
         self.finish_start_hooks()
 
         self.begin(trainer.model, self._sharding_feature() or self.own_format)
+        if self.own_format:
+            tell(
+                "warning: --recover saves and loads with the subclass's methods; "
+                "any weights, optimizer state or schedule that they leave out start again after a restart"
+            )
         self.first_step = trainer.state.global_step
         if position is None:
             # The script may still resume from one of its own checkpoints.

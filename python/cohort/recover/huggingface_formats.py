@@ -182,6 +182,11 @@ def load_shard(trainer: Any, path: str | Path) -> None:
 
 
 def write_with_trainer(trainer: Any, directory: Path | None) -> str:
+    assert directory is not None
+    entry = f"checkpoint-{trainer.state.global_step}"
+    # The Trainer creates this only on rank 0, but a subclass may write on every rank.
+    (directory / entry).mkdir(exist_ok=True)
+
     args = trainer.args
     with ExitStack() as undo:
         replace(trainer, "_get_output_dir", lambda trial=None: str(directory), undo)
@@ -193,4 +198,9 @@ def write_with_trainer(trainer: Any, directory: Path | None) -> str:
         # Otherwise the Trainer would record this checkpoint, which is deleted later, as its best.
         replace(args, "save_strategy", "no", undo)
         trainer._save_checkpoint(trainer.model_wrapped, None)
-    return f"checkpoint-{trainer.state.global_step}"
+
+    state_file = directory / entry / "trainer_state.json"
+    if rank() == 0 and not state_file.exists():
+        # A subclass may save only weights, and the Trainer would then count from step 0 again.
+        trainer.state.save_to_json(str(state_file))
+    return entry

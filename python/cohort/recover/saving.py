@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from . import calls, peers
+from .fallback import Fallback
 from .files import FileList, KeptFiles
 from .folder import Checkpoint, CheckpointFolder, TrainingPosition, list_file_sizes, root, sort_key
 from .hooks import exit_with_error, rank, tell
@@ -47,6 +48,7 @@ class Checkpoints:
         # A supplement has the script's state for a checkpoint that the script saved itself.
         self._supplements = CheckpointFolder(self.folder.path, "supplements")
         self._script = script
+        self.fallback = Fallback(self.folder.path)
         self._previous_collective_save = (0, 0)
         self.files = KeptFiles(self.folder.path / "files", {})
         # The files of the checkpoints that may still be used.
@@ -88,6 +90,8 @@ class Checkpoints:
             tell(f"--recover: training continues after step {step}{source}")
 
         self._previous_collective_save = sort_key(recovery_checkpoint.position)
+        self.fallback.load(step)
+        self.fallback.trial = peers.broadcast(self.fallback.trial)
         self._restore_files(checkpoint)
         return checkpoint
 
@@ -104,7 +108,7 @@ class Checkpoints:
 
     def _restore_files(self, checkpoint: Checkpoint) -> None:
         if checkpoint.directory:
-            self._script.load(checkpoint.directory)
+            self._script.load(checkpoint.directory, self.fallback.trial)
         file_lists = self._script.saved_of_all_ranks("files")
         self._needed_files["newest"] = file_lists
         self.files = KeptFiles(self.folder.path / "files", checkpoint.position.get("folders", {}))
@@ -162,6 +166,9 @@ class Checkpoints:
 
     def save_supplement(self, position: TrainingPosition) -> None:
         """Adds the script's state to the checkpoint that it has just saved. All ranks must call this."""
+        if not self.fallback.may_save:
+            return
+
         short_position = {name: position[name] for name in ("step", "serial")}
         if self._write_together(self._supplements, Snapshot(short_position, lambda directory: ".")):
             self._supplements.prune_before(sort_key(position))

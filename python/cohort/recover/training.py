@@ -174,7 +174,8 @@ class Training:
     def _start_saving_together(self, obstacle: str) -> None:
         tell(
             f"warning: --recover: with {obstacle}, no process can save alone; a stop or a notice saves the "
-            "current step, but a failure returns to the last periodic checkpoint"
+            "current step, but a failure returns to the last periodic checkpoint; "
+            f"{SAVE_INTERVAL_VARIABLE} sets their interval"
         )
         with self._lock:
             self.saves_together = True
@@ -263,6 +264,7 @@ class Training:
         if is_finished and self.resume_position and self.resume_position["is_finished"]:
             return
 
+        self.checkpoints.fallback.record_progress(self.step(), is_finished)
         is_step = self.phase == StepPhase.UPDATED
         if self._evaluation_started_at is not None:
             self._evaluation_seconds = time.monotonic() - self._evaluation_started_at
@@ -348,7 +350,7 @@ class Training:
             if self._received_sigterm:
                 self._save_and_exit()
 
-        if is_due:
+        if is_due and self.checkpoints.fallback.may_save:
             self._save_periodically(snapshot)
         elif has_own_checkpoint:
             self.checkpoints.save_supplement(snapshot.position)
@@ -394,6 +396,9 @@ class Training:
         self.phase = StepPhase.BETWEEN
 
     def _save_together(self, is_finished: bool, only_supplement: bool) -> bool:
+        if not self.checkpoints.fallback.may_save:
+            return False
+
         started_at = time.monotonic()
         self.hangs.set_busy(True)
         with self._lock:
@@ -453,7 +458,7 @@ class Training:
 
     def _save_last_step(self, reason: str) -> None:
         """Saves the last completed step if possible, and logs the outcome."""
-        if self.weights is None or self.saves_together:
+        if self.weights is None or self.saves_together or not self.checkpoints.fallback.may_save:
             return
 
         try:
@@ -525,6 +530,9 @@ class Training:
             self.hangs.disable()
             with self._lock:
                 self._save_last_step("an error")
+            if self.script.has_saved_values and self.is_running:
+                guards = self.script.tracker.restored_guards()
+                self.checkpoints.fallback.handle_error(error, self.step(), guards)
             raise
         finally:
             with self._lock:

@@ -13,7 +13,6 @@ import socket
 import subprocess
 import sys
 import time
-import traceback
 from contextlib import suppress
 from pathlib import Path
 
@@ -48,7 +47,7 @@ def fork_rank(folder, variables, run):
         run()
         os._exit(0)
     except BaseException:  # noqa: BLE001
-        traceback.print_exc()
+        sys.excepthook(*sys.exc_info())
         os._exit(1)
 
 

@@ -5,6 +5,7 @@ Usage: state_cases.py FOLDER LIBRARY [CASE...]
 
 import json
 import shutil
+import signal
 
 import stateful_programs as scripts
 import torch
@@ -106,6 +107,44 @@ def lazy_setup_runs_again_and_training_flags_are_kept():
         assert name not in job.output(), job.output()
 
 
+def guards_of_other_types_and_kill_counters_start_again():
+    job = ComparedJob("guards", kinds=[scripts.ValueGuards])
+    assert job.start(1) == [-signal.SIGTERM], job.output()
+    job.assert_output_contains("`features[0].trained`: it only decides when the process kills")
+    job.assert_equals_baseline(1)
+
+
+def fallback_omits_the_state_that_makes_a_script_fail():
+    for size, kinds, omitted in [
+        (2, [scripts.CountedSetup, scripts.Teacher], "NOT restore `features[0].calls`, so"),
+        (1, [scripts.HiddenSetup], "`features[0].pending`"),
+    ]:
+        job = ComparedJob(f"fallback-{size}", kinds=kinds)
+        job.interrupt(size, "forward 9", action="stop")
+        for _ in range(2):
+            assert job.start(size)[0] == -signal.SIGKILL, job.output()
+        if scripts.HiddenSetup in kinds:
+            # The collator's generator starts again too, so the result differs.
+            job.finish(size)
+        else:
+            job.assert_equals_baseline(size)
+        job.assert_output_contains(omitted)
+
+
+def fallback_costs_no_state_if_the_error_has_another_cause():
+    job = ComparedJob("broken", kinds=[scripts.Broken, scripts.Teacher])
+    job.interrupt(1, "forward 5", action="stop")
+    job.interrupt(1, "forward 7", action="raise")
+    job.interrupt(1, "forward 9", action="stop")
+    assert "NOT restore" not in job.output(), job.output()
+
+    job.variables["IS_BROKEN"] = 1
+    exit_codes = [job.start(1)[0] for _ in range(3)]
+    assert exit_codes == [-signal.SIGKILL, -signal.SIGKILL, 1], job.output()
+    del job.variables["IS_BROKEN"]
+    job.assert_equals_baseline(1)
+
+
 def costly_state_loses_no_step():
     job = ComparedJob("costly", kinds=[scripts.CostlyState], steps=56)
     job.interrupt(2, "forward 55", 1)
@@ -116,8 +155,14 @@ def costly_state_loses_no_step():
 
 def a_subclass_saves_and_loads_by_itself():
     job = ComparedJob("subclass", has_own_format=True)
-    job.interrupt(1, "forward 8", action="notice")
-    job.assert_equals_baseline(1)
+    job.interrupt(2, "forward 3", 1)
+    job.assert_output_contains("a failure returns to the last periodic checkpoint")
+    job.assert_output_contains("that they leave out start again")
+    job.interrupt(2, "evaluation 4", action="notice")
+    job.interrupt(2, "forward 8", action="notice")
+    job.assert_equals_baseline(2)
+    job.assert_output_contains("continues after step 1\n")
+    job.assert_output_contains("continues after step 4\n")
     job.assert_output_contains("continues after step 9\n")
 
 
@@ -136,6 +181,9 @@ CASES = [
     the_best_model_outlives_its_folder,
     state_that_cannot_be_kept_is_named_at_the_first_step,
     lazy_setup_runs_again_and_training_flags_are_kept,
+    guards_of_other_types_and_kill_counters_start_again,
+    fallback_omits_the_state_that_makes_a_script_fail,
+    fallback_costs_no_state_if_the_error_has_another_cause,
     costly_state_loses_no_step,
     a_subclass_saves_and_loads_by_itself
     if IS_TRAINER

@@ -6,6 +6,7 @@ import itertools
 import json
 import os
 import random
+import signal
 import time
 from pathlib import Path
 
@@ -297,6 +298,65 @@ class TrainingFlags(Feature):
             os.makedirs(process_folder("shrunk"))
             self.first.data.mul_(0.5)
             self.is_shrunk = True
+
+
+class ValueGuards(Feature):
+    """Setup behind values that are not Boolean, and a counter that only kills the process."""
+
+    calls = trained = 0
+    path = epoch = None
+
+    def extra_loss(self, batch):
+        if "CLUSTER_CHECKPOINT_DIR" in os.environ and self.trained == 9:
+            os.kill(os.getpid(), signal.SIGTERM)
+        self.trained += 1
+        return 0
+
+    def on_step_end(self, step):
+        if self.calls == 0:
+            os.environ["COUNTED_RUN"] = "1"
+        self.calls += 1
+        if self.path is None:
+            self.path = process_folder("path")
+            self.path.mkdir()
+        if step // 6 != self.epoch:
+            self.epoch = step // 6
+            os.makedirs(process_folder("path") / str(step // 6))
+        (self.path / str(step // 6) / "log").write_text(os.environ["COUNTED_RUN"])
+
+
+class CountedSetup(Feature):
+    """A counter that is both state and the guard of setup."""
+
+    calls = 0
+
+    def on_step_end(self, step):
+        if self.calls == 0:
+            process_folder("counted").mkdir()
+        self.calls += 1
+        if current_rank() == 0:
+            (process_folder("counted") / str(self.calls)).touch()
+
+
+class HiddenSetup(Feature):
+    """Setup that no analysis finds."""
+
+    def __init__(self, net):
+        super().__init__(net)
+        self.pending = ["hidden"]
+
+    def on_step_end(self, step):
+        while self.pending:
+            process_folder(self.pending.pop()).mkdir()
+        (process_folder("hidden") / "log").touch()
+
+
+class Broken(Feature):
+    """Has an error that restored state does not cause."""
+
+    def extra_loss(self, batch):
+        assert "IS_BROKEN" not in os.environ
+        return 0
 
 
 class SlowOptimizer(torch.optim.SGD):

@@ -1,7 +1,8 @@
 """Finds the flags that guard lazy setup, as in `if not self.ready: wandb.init(); self.ready = True`.
 
 Such setup ends with the process, so the restarted script must repeat it. No tracked value shows it, so this module
-reads the code that the flag guards. It runs none of that code.
+reads the code that the flag guards. It runs none of that code. Counters and paths can be such guards too, and a
+counter may also exist only to kill the process in a test of recovery.
 """
 
 from __future__ import annotations
@@ -30,6 +31,15 @@ REPORTING_CALL = re.compile(r"log|log_\w+|add_scalar|alert|debug|info|warn|warni
 SETUP_CALL = re.compile(r"open|mkdir|touch|init|init_trackers|connect|login|start|start_run|watch")
 # PyTorch's in-place operations end in an underscore.
 UPDATING_CALL = re.compile(r"(?!requires_grad_)[a-z]\w*_|add_param_group|load_state_dict")
+# Numbers and paths are usually training state, so only these calls count as the setup that they guard.
+CLEAR_SETUP_CALL = re.compile(
+    r"mkdir|makedirs|mkdtemp|init|init_trackers|connect|login|start|start_run|watch"
+)
+KILL_CALL = re.compile(r"kill|killpg|raise_signal|abort|_exit")
+# A comparison with another constant waits for a later point of training.
+FIRST_USE_VALUES = (None, 0, 1, "")
+# The Trainer's own objects, whose attributes have common names such as `epoch`.
+TRAINER_OBJECTS = ("args", "state", "control")
 
 
 class FlagRole(enum.Enum):
@@ -37,6 +47,7 @@ class FlagRole(enum.Enum):
     SETUP = enum.auto()
     # The flag guards setup, but training would go wrong without it.
     BOTH = enum.auto()
+    KILL_COUNTER = enum.auto()
 
 
 @functools.cache
@@ -235,6 +246,110 @@ def find_role(owner: object, name: str, objects: Iterable[object]) -> FlagRole:
     if not conditions:
         return FlagRole.STATE
     # A flag that waits for a step or a score, and that other code reads, stands for a phase of training.
+    return FlagRole.BOTH if _is_delayed(conditions) and reads - conditions else FlagRole.SETUP
+
+
+def _is_delayed(conditions: Iterable[ast.AST]) -> bool:
     comparisons = [ast.unparse(it) for it in conditions if isinstance(it, ast.Compare)]
-    is_delayed = any(not re.search(r"(?i)rank|process_index| is | in ", it) for it in comparisons)
-    return FlagRole.BOTH if is_delayed and reads - conditions else FlagRole.SETUP
+    return any(not re.search(r"(?i)rank|process_index| is | in ", it) for it in comparisons)
+
+
+def _find_reads(scope: _Scope, owner: object, name: str) -> set[ast.AST]:
+    """Returns the reads of a value, except those that only print or increment it."""
+    reads = set()
+    ignored: set[ast.AST] = set()
+    for node in scope.nodes:
+        # A parameter such as `model` may be the owner.
+        may_be_alias = (
+            isinstance(node, ast.Attribute)
+            and node.attr == name
+            and scope.value(node.value) is None
+            and ast.unparse(node.value).rpartition(".")[2] not in TRAINER_OBJECTS
+        )
+        if (may_be_alias or scope.refers_to(node, owner, name)) and not _is_store(node):
+            reads.add(node)
+
+        is_increment = isinstance(node, ast.Assign) and all(
+            scope.refers_to(it, owner, name) for it in node.targets
+        )
+        if is_increment or _called_name(node) == "print":
+            ignored.update(ast.walk(node))
+    return reads - ignored
+
+
+def _find_killing_code(scope: _Scope) -> Iterator[ast.AST]:
+    """Yields the nodes of the conditions and blocks that end the process."""
+    for condition, block in _branches(scope):
+        if _kills(block):
+            for part in (condition, *block):
+                yield from ast.walk(part)
+
+
+def _kills(block: list[ast.stmt]) -> bool:
+    if len(block) == 1 and isinstance(block[0], ast.If) and not block[0].orelse:
+        return _kills(block[0].body)
+    calls = (it.value for it in block if isinstance(it, ast.Expr))
+    return any(KILL_CALL.fullmatch(_called_name(it)) for it in calls)
+
+
+def _tests_first_use(condition: ast.AST, reads: set[ast.AST], is_set: bool) -> bool:
+    """Accepts `calls == 0` and `not path`, and `epoch != last_epoch` if the block sets the value."""
+    if condition in reads or reads.isdisjoint(ast.walk(condition)):
+        return True
+    if isinstance(condition, (ast.BoolOp, ast.UnaryOp)):
+        return all(_tests_first_use(it, reads, is_set) for it in ast.iter_child_nodes(condition))
+    if not isinstance(condition, ast.Compare):
+        return False
+
+    others = [it for it in (condition.left, *condition.comparators) if it not in reads]
+    if len(others) != 1:
+        return False
+    if isinstance(others[0], ast.Constant):
+        return others[0].value in FIRST_USE_VALUES
+    return is_set and isinstance(condition.ops[0], (ast.Eq, ast.NotEq))
+
+
+def _is_clear_setup(scope: _Scope, node: ast.AST) -> bool:
+    is_clear = isinstance(node, ast.Subscript) or CLEAR_SETUP_CALL.fullmatch(_called_name(node))
+    return bool(is_clear) and _is_setup(scope, node)
+
+
+def find_value_role(
+    owner: object, name: str, objects: Iterable[object], is_number: bool
+) -> FlagRole:
+    """Like `find_role`, for a number, a string or a path."""
+    reads: set[ast.AST] = set()
+    killing_code: set[ast.AST] = set()
+    conditions: set[ast.AST] = set()
+    is_made_by_setup = False
+    others = (it for it in objects if type(it) is not type(owner))
+    for scope in _scopes_naming(owner, name, others):
+        reads |= _find_reads(scope, owner, name)
+        killing_code.update(_find_killing_code(scope))
+
+        for condition, block in _branches(scope):
+            if reads.isdisjoint(ast.walk(condition)) or _kills(block):
+                continue
+
+            nodes = (it for statement in block for it in ast.walk(statement))
+            guarded = list(_follow_calls(scope, nodes, set()))
+            stores = {
+                it for inner, it in guarded if _is_store(it) and inner.refers_to(it, owner, name)
+            }
+            has_setup = any(_is_clear_setup(inner, it) for inner, it in guarded)
+            if has_setup and _tests_first_use(condition, reads, bool(stores)):
+                if any(
+                    _is_update(it) and getattr(it, "target", None) not in stores
+                    for _, it in guarded
+                ):
+                    return FlagRole.BOTH
+                conditions.update(ast.walk(condition))
+                is_made_by_setup |= bool(stores) and not is_number
+
+    if is_number and reads & killing_code and reads <= killing_code | conditions:
+        return FlagRole.KILL_COUNTER
+    if not conditions:
+        return FlagRole.STATE
+    if reads <= conditions or is_made_by_setup and not _is_delayed(conditions):
+        return FlagRole.SETUP
+    return FlagRole.BOTH

@@ -7,11 +7,13 @@ tensors are never sent: if they differ between the ranks, all ranks must save to
 from __future__ import annotations
 
 import pickle
+import re
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from .. import peers, state
+from ..fallback import Omit, Trial
 from ..hooks import exit_with_error, log_line, rank, tell
 from .data import DataState
 from .graph import Key
@@ -23,6 +25,9 @@ VALUES_FILE = "cohort-values.pt"
 TENSORS_FILE = "cohort-tensors-{}.pt"
 # The path of the values that come from the training loop instead of the tracker.
 LOOP = ""
+# The loop's values that are captures of the script's state.
+NESTED_VALUES = re.compile(r"data|data at \d+|before the loaders")
+MAX_OMITTED_NAMES = 50
 SET, APPEND, REMOVE = "set", "append", "remove"
 
 # Ranks that exchange more than this in so many steps get a warning.
@@ -62,9 +67,22 @@ def apply_changes(values: Values, changes: Changes) -> None:
             del values[key]
 
 
-def format_names(keys: Any) -> str:
+def format_names(keys: Any, limit: int = 3) -> str:
     names = list(dict.fromkeys(f"`{display_name(it)}`" for it in sorted(keys)))
-    return ", ".join(names[:3]) + (f" and {len(names) - 3} more" if len(names) > 3 else "")
+    return ", ".join(names[:limit]) + (
+        f" and {len(names) - limit} more" if len(names) > limit else ""
+    )
+
+
+def _script_keys(values: Values) -> dict[Key, list[Key]]:
+    """Maps each entry that has state of the script to the keys of that state. The data's state is nested."""
+    entries = {}
+    for (path, name), value in values.items():
+        if path != LOOP and name != "training":
+            entries[path, name] = [(path, name)]
+        elif path == LOOP and NESTED_VALUES.fullmatch(name) and value:
+            entries[path, name] = list(value)
+    return entries
 
 
 class KeptState:
@@ -78,6 +96,8 @@ class KeptState:
         # Why no rank can save alone, once that is known.
         self.obstacle: str | None = None
         self.has_shards = False
+        # Whether the checkpoint from which this call resumed has state of the script.
+        self.has_saved_values = False
         self._own: Values = {}
         self._by_rank: list[Values] = []
         self._tensors: Tensors = {}
@@ -202,13 +222,17 @@ class KeptState:
 
     # Resuming
 
-    def load(self, directory: Path) -> None:
+    def load(self, directory: Path, trial: Trial | None) -> None:
         """Reads a checkpoint's values. A checkpoint of an earlier release has none."""
         if not (directory / VALUES_FILE).exists():
             return
 
         self._saved = state.read(directory / VALUES_FILE)
         self._saved_in = directory
+        self.has_saved_values = any(map(_script_keys, self._saved["values"]))
+        if trial and trial.omit is not Omit.NOTHING:
+            self._omit(trial)
+
         saved_size = len(self._saved["values"])
         self._saved_rank = rank() % saved_size
         differing = [it for it in self._saved["differing"] if it[0] != LOOP]
@@ -225,6 +249,21 @@ class KeptState:
         saved_values = self._saved["values"][self._saved_rank].items()
         self._saved_loop_values = {name: it for (path, name), it in saved_values if path == LOOP}
         self.loop_values.update(self._saved_loop_values)
+
+    def _omit(self, trial: Trial) -> None:
+        omitted: set[Key] = set()
+        for values in self._saved["values"]:
+            for entry, keys in _script_keys(values).items():
+                if trial.omit is Omit.EVERYTHING or entry in trial.guards:
+                    omitted.update(keys)
+                    del values[entry]
+
+        if omitted:
+            tell(
+                f"warning: --recover does NOT restore {format_names(omitted, MAX_OMITTED_NAMES)}, so the result "
+                f"may differ from an uninterrupted run; with its state restored, the script kept failing "
+                f"({trial.error}); move the setup that each process needs to a start hook"
+            )
 
     @property
     def is_resized(self) -> bool:

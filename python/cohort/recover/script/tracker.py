@@ -19,7 +19,7 @@ from typing import Any
 import torch
 
 from . import blueprints
-from .flags import FlagRole, find_role
+from .flags import FlagRole, find_role, find_value_role
 from .graph import ACTIVATION, NEW_OBJECT_MARK, Key, ObjectGraph, Slot, format_key
 from .holders import Holder, ModuleAttributes, holder_for
 from .tensors import TensorWatch, checksum, is_readable, is_shard, local_part
@@ -48,6 +48,9 @@ SETUP_FLAG = (
     "it guards setup outside the script, so the code that it guards runs again after a restart"
 )
 SKIPPED_SETUP = "its flag is also training state, and is restored; move the setup to a start hook"
+KILL_COUNTER = (
+    "it only decides when the process kills itself, so each process counts from the start"
+)
 # A larger dictionary is taken for data, and not searched for flags.
 MAX_FLAG_DICT_ITEMS = 32
 HOOKS_KEY = ("the modules' hooks", "")
@@ -79,6 +82,7 @@ class StateTracker:
         self._changed: Values = {}
         self._guarded_scopes: set[str] = set()
         self._flag_roles: dict[tuple[Key, str], FlagRole] = {}
+        self._layer_roles: dict[tuple[type, str], FlagRole] = {}
         self._referenced: Tensors = {}
         self._watch = TensorWatch([])
         self._initial: Values = {}
@@ -325,7 +329,7 @@ class StateTracker:
             self.abandon(key, reason)
         elif type(slot.value) is dict and len(slot.value) <= MAX_FLAG_DICT_ITEMS:
             self._changed[key] = self._reset_setup_items(key, slot)
-        elif type(slot.value) is bool and key[1] != "training" and self._is_setup_flag(key):
+        elif key[1] != "training" and self._is_per_process(key, slot.value):
             self._changed.pop(key, None)
         else:
             self._changed[key] = slot.frozen
@@ -338,23 +342,28 @@ class StateTracker:
 
         kept_items = []
         for name, value in items:
-            is_flag = type(name) is str and type(value) is bool and name.isidentifier()
+            is_named = type(name) is str and name.isidentifier()
             if not (
-                is_flag and value != initial_items.get(name) and self._is_setup_flag(key, name)
+                is_named
+                and value != initial_items.get(name)
+                and self._is_per_process(key, slot.value.get(name), name)
             ):
                 kept_items.append((name, value))
             elif name in initial_items:
                 kept_items.append((name, initial_items[name]))
         return tag, blueprint, tuple(kept_items)
 
-    def _is_setup_flag(self, key: Key, item: str = "") -> bool:
-        """Returns whether a flag, or a dictionary's `item`, must stay unset. Any that guards setup gets a warning."""
+    def _is_per_process(self, key: Key, value: object, item: str = "") -> bool:
+        """Returns whether a value, or a dictionary's `item`, must stay unset. Any that guards setup gets a warning."""
         node = self._graph.nodes[key[0]]
+        is_candidate = type(value) in (int, float, str) or isinstance(value, PurePath)
+        if type(value) is not bool and (node.is_new or not is_candidate):
+            return False
+
         if (key, item) not in self._flag_roles:
             owner = node.slots[key[1]].value if item else node.holder.owner
             name = item or key[1] or display_name(key).rpartition(".")[2]
-            objects = (it.holder.owner for it in self._graph.nodes.values())
-            role = find_role(owner, name, objects)
+            role = self._find_role(owner, name, value)
             # An object that is created during training has no initial value to return to.
             if role is FlagRole.SETUP and node.is_new:
                 role = FlagRole.BOTH
@@ -365,7 +374,25 @@ class StateTracker:
                 self.lost[label, ""] = SETUP_FLAG
             elif role is FlagRole.BOTH:
                 self.lost[f"the setup behind {label}", ""] = SKIPPED_SETUP
-        return self._flag_roles[key, item] is FlagRole.SETUP
+            elif role is FlagRole.KILL_COUNTER:
+                self.lost[label, ""] = KILL_COUNTER
+        return self._flag_roles[key, item] in (FlagRole.SETUP, FlagRole.KILL_COUNTER)
+
+    def _find_role(self, owner: object, name: str, value: object) -> FlagRole:
+        objects = (it.holder.owner for it in self._graph.nodes.values())
+        if type(value) is bool:
+            return find_role(owner, name, objects)
+
+        # A model may have thousands of layers with the same counter.
+        role = self._layer_roles.get((type(owner), name))
+        role = role or find_value_role(owner, name, objects, isinstance(value, (int, float)))
+        if isinstance(owner, torch.nn.Module) and role is FlagRole.STATE:
+            self._layer_roles[type(owner), name] = role
+        return role
+
+    def restored_guards(self) -> set[Key]:
+        """Returns the values that are restored although they guard setup."""
+        return {key for (key, _), role in self._flag_roles.items() if role is FlagRole.BOTH}
 
     def abandon(self, key: Key, reason: str) -> None:
         if reason not in (ACTIVATION, PROCESS_LOG):
