@@ -6,22 +6,29 @@ analysis finds all such values, so this module finds out by trial. A file passes
 
 from __future__ import annotations
 
+import atexit
+import dis
 import json
+import multiprocessing
 import os
 import re
 import signal
 import sys
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from enum import IntEnum
 from pathlib import Path
-from types import TracebackType
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
-from .hooks import flush, log_line, rank
+from .hooks import flush, log_line, rank, wrap_function
 
-# Restored values do not cause these errors, and the worker must see them to check the host.
-DEVICE_ERROR = re.compile(r"CUDA|NCCL|ECC|MemoryError|out of memory")
+# Errors of a device, a peer, the network or a disk. If one ended during a trial, state would be dropped for nothing.
+EXTERNAL_ERROR = re.compile(
+    r"\b(CUDA|NCCL|ECC|[Gg]loo)\b|MemoryError|out of memory|DataLoader worker \(pid"
+    r"|Dist(Backend|Network|Store)?Error|(Connection\w*|HTTP\w*|URL|Client)Error|Timeout(Error)?:"
+    r"|[Tt]imed out|Connection reset|name resolution|Network is unreachable|No route to host"
+    r"|No space left|quota exceeded|Input/output error|Stale file handle"
+)
 
 
 class Omit(IntEnum):
@@ -41,25 +48,89 @@ class Trial(NamedTuple):
     guards: list[tuple[str, str]]
 
 
+def _describe(error: BaseException) -> str:
+    return f"{type(error).__name__}: {error}"
+
+
+def _with_causes(error: BaseException | None) -> list[BaseException]:
+    errors: list[BaseException] = []
+    while error is not None and error not in errors:
+        errors.append(error)
+        error = error.__cause__ or error.__context__
+    return errors
+
+
+def find_raising_file(error: Exception) -> str | None:
+    """Returns the file with the `raise` or `assert` statement that started an error, if one did."""
+    entry = _with_causes(error)[-1].__traceback__
+    if entry is None:
+        return None
+
+    while entry.tb_next:
+        entry = entry.tb_next
+    code = entry.tb_frame.f_code
+    return code.co_filename if dis.opname[code.co_code[entry.tb_lasti]] == "RAISE_VARARGS" else None
+
+
+def _call_if_fatal(error: Exception, action: Callable[[], object]) -> None:
+    """Calls `action` if the error ends the script, either uncaught or through `sys.exit(1)`, as under Hydra."""
+    # A reference to the error would keep its frames' tensors alive in a script that catches it.
+    marker = id(action)
+    vars(error)["_cohort_marker"] = marker
+
+    def is_marked(last_error: BaseException | None) -> bool:
+        return any(vars(it).get("_cohort_marker") == marker for it in _with_causes(last_error))
+
+    def on_uncaught(print_error: Callable[..., None], *error_info: Any) -> None:
+        print_error(*error_info)
+        if is_marked(error_info[1]):
+            action()
+
+    def on_exit(original_exit: Callable[[object], None], status: object = None) -> None:
+        # A child of `ddp_spawn` must exit normally, or its parent would not show the error.
+        if status == 1 and is_marked(sys.exc_info()[1]) and not multiprocessing.parent_process():
+            atexit.register(action)
+        original_exit(status)
+
+    wrap_function(sys, "excepthook", on_uncaught)
+    wrap_function(sys, "exit", on_exit)
+
+
 class Fallback:
     def __init__(self, folder: Path) -> None:
         self._folder = folder
         self._file_number = 0
+        self._checkpoint_step = 0
         self._has_passed = False
         self.trial: Trial | None = None
 
-    def load(self, checkpoint_step: int) -> None:
-        """Reads the trial that the previous start has asked for, unless training has since passed its step."""
-        paths = sorted(self._folder.glob("trial-*.json"))
-        if not paths:
+    def read_newest(self) -> tuple[int, Trial | None]:
+        """Returns the number of this host's newest file, and the trial that it asks for."""
+        number = 0
+        with suppress(OSError, ValueError, TypeError):
+            path = max(self._folder.glob("trial-*.json"))
+            number = int(path.name.split("-")[1])
+            if fields := json.loads(path.read_bytes()):
+                omit, failed_step, error, guards = fields
+                return number, Trial(Omit(omit), failed_step, error, list(map(tuple, guards)))
+        return number, None
+
+    def start(
+        self,
+        newest_by_rank: list[tuple[int, Trial | None]],
+        checkpoint_step: int,
+        is_finished: bool,
+    ) -> None:
+        """Starts the newest trial that any rank has read, unless training has since passed its step."""
+        self._checkpoint_step = checkpoint_step
+        self._file_number, trial = max(newest_by_rank, key=lambda it: it[0])
+        if trial is None or checkpoint_step > trial.failed_step:
             return
 
-        with suppress(OSError, ValueError, TypeError):
-            self._file_number = int(paths[-1].name.split("-")[1])
-            if fields := json.loads(paths[-1].read_bytes()):
-                omit, failed_step, error, guards = fields
-                if checkpoint_step <= failed_step:
-                    self.trial = Trial(Omit(omit), failed_step, error, list(map(tuple, guards)))
+        self.trial = trial
+        if trial.omit is not Omit.NOTHING and not is_finished:
+            # If this start is interrupted, the error's cause may be gone by the next one.
+            self._write(trial._replace(omit=Omit.NOTHING))
 
     @property
     def may_save(self) -> bool:
@@ -72,11 +143,12 @@ class Fallback:
             if is_finished:
                 self._write(None)
 
-    def handle_error(self, error: Exception, step: int, guards: Iterable[tuple[str, str]]) -> None:
-        """Arranges the next trial, if there is one. It takes place only if the script does not catch the error."""
-        description = f"{type(error).__name__}: {error}"
+    def handle_error(
+        self, error: Exception, step: int, guards: Iterable[tuple[str, str]], is_deliberate: bool
+    ) -> None:
+        """Arranges the next trial, if there is one. It takes place only if the error ends the script."""
         guards = sorted(guards)
-        omit = None if DEVICE_ERROR.search(description) else self._next_omission(bool(guards))
+        omit = self._next_omission(error, bool(guards))
         if self.trial:
             # If the job fails now, `--retries` and `cluster resume` get the whole state again.
             self._write(None)
@@ -84,27 +156,28 @@ class Fallback:
             return
 
         failed_step = max(step, self.trial.failed_step) if self.trial else step
-        trial = Trial(omit, failed_step, description[:200], guards)
-        print_error = sys.excepthook
-        # A reference to the error would keep its frames' tensors alive in a script that catches it.
-        vars(error)["_cohort_trial"] = id(trial)
+        trial = Trial(omit, failed_step, _describe(error)[:200], guards)
+        has_trained = step > self._checkpoint_step + 1
+        if is_deliberate and has_trained and self.trial is None:
+            # Omitting state would defeat a check such as "three bad scores in a row". Only a retry goes on.
+            _call_if_fatal(error, lambda: self._write(trial))
+        else:
+            _call_if_fatal(error, lambda: self._restart(trial))
 
-        def restart(
-            kind: type[BaseException], uncaught: BaseException, traceback: TracebackType | None
-        ) -> None:
-            print_error(kind, uncaught, traceback)
-            errors = (uncaught, uncaught.__context__)
-            if any(getattr(it, "_cohort_trial", None) == id(trial) for it in errors):
-                self._restart(trial)
-
-        sys.excepthook = restart
-
-    def _next_omission(self, has_guards: bool) -> Omit | None:
+    def _next_omission(self, error: Exception, has_guards: bool) -> Omit | None:
+        if any(EXTERNAL_ERROR.search(_describe(it)) for it in _with_causes(error)):
+            return None
         if self.trial is None:
             return Omit.NOTHING
         if self._has_passed or self.trial.omit is Omit.EVERYTHING:
             return None
-        return Omit.GUARDS if has_guards and self.trial.omit is Omit.NOTHING else Omit.EVERYTHING
+        if self.trial.omit is Omit.GUARDS:
+            return Omit.EVERYTHING
+
+        # The same state would have caused the same error.
+        if not self.trial.error.startswith(f"{type(error).__name__}:"):
+            return None
+        return Omit.GUARDS if has_guards else Omit.EVERYTHING
 
     def _restart(self, trial: Trial) -> None:
         if self._write(trial):

@@ -90,8 +90,8 @@ class Checkpoints:
             tell(f"--recover: training continues after step {step}{source}")
 
         self._previous_collective_save = sort_key(recovery_checkpoint.position)
-        self.fallback.load(step)
-        self.fallback.trial = peers.broadcast(self.fallback.trial)
+        trials = peers.all_gather(self.fallback.read_newest())
+        self.fallback.start(trials, step, checkpoint.position["is_finished"])
         self._restore_files(checkpoint)
         return checkpoint
 

@@ -24,10 +24,12 @@ import torch
 from ..torch import notices
 from . import calls, files, hangs, peers, signals, worker
 from .batch import BatchLayout
+from .fallback import find_raising_file
 from .folder import Checkpoint, TrainingPosition
 from .hooks import flush, log_line, rank, read_seconds, tell
 from .order import RngTracker
 from .saving import Checkpoints, Snapshot, SnapshotWriter
+from .script.holders import is_script_file
 from .script.kept import Capture, KeptState
 from .script.tensors import TensorWatch
 from .state import WeightTracker
@@ -531,8 +533,7 @@ class Training:
             with self._lock:
                 self._save_last_step("an error")
             if self.script.has_saved_values and self.is_running:
-                guards = self.script.tracker.restored_guards()
-                self.checkpoints.fallback.handle_error(error, self.step(), guards)
+                self._arrange_fallback(error)
             raise
         finally:
             with self._lock:
@@ -540,6 +541,13 @@ class Training:
                     self._save_and_exit()
                 self._snapshot, self.phase = None, StepPhase.BETWEEN
                 self.undo.close()
+
+    def _arrange_fallback(self, error: Exception) -> None:
+        tracker = self.script.tracker
+        # If only some of the state was kept, that may be why the script's own check has failed.
+        is_deliberate = is_script_file(find_raising_file(error)) and not tracker.lost
+        guards = tracker.restored_guards()
+        self.checkpoints.fallback.handle_error(error, self.step(), guards, is_deliberate)
 
     def _note_sigterm(self) -> None:
         self._received_sigterm = True

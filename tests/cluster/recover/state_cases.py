@@ -108,9 +108,11 @@ def lazy_setup_runs_again_and_training_flags_are_kept():
 
 
 def guards_of_other_types_and_kill_counters_start_again():
-    job = ComparedJob("guards", kinds=[scripts.ValueGuards])
+    job = ComparedJob("guards", kinds=[scripts.ValueGuards, scripts.IndirectKills])
     assert job.start(1) == [-signal.SIGTERM], job.output()
-    job.assert_output_contains("`features[0].trained`: it only decides when the process kills")
+    job.assert_output_contains(
+        "`features[0].trained`, `features[1].logged`, `features[1].passed`: it only decides when"
+    )
     job.assert_equals_baseline(1)
 
 
@@ -143,6 +145,13 @@ def fallback_costs_no_state_if_the_error_has_another_cause():
     assert exit_codes == [-signal.SIGKILL, -signal.SIGKILL, 1], job.output()
     del job.variables["IS_BROKEN"]
     job.assert_equals_baseline(1)
+
+
+def fallback_does_not_hide_a_deliberate_failure():
+    job = ComparedJob("diverged", kinds=[scripts.DivergenceCheck])
+    job.interrupt(1, "forward 3", action="stop")
+    assert job.start(1) == [1], job.output()
+    job.assert_output_contains("training has diverged")
 
 
 def costly_state_loses_no_step():
@@ -184,6 +193,7 @@ CASES = [
     guards_of_other_types_and_kill_counters_start_again,
     fallback_omits_the_state_that_makes_a_script_fail,
     fallback_costs_no_state_if_the_error_has_another_cause,
+    fallback_does_not_hide_a_deliberate_failure,
     costly_state_loses_no_step,
     a_subclass_saves_and_loads_by_itself
     if IS_TRAINER

@@ -4,6 +4,8 @@ import collections
 import copy
 import itertools
 import json
+import logging
+import math
 import os
 import random
 import signal
@@ -323,6 +325,59 @@ class ValueGuards(Feature):
             self.epoch = step // 6
             os.makedirs(process_folder("path") / str(step // 6))
         (self.path / str(step // 6) / "log").write_text(os.environ["COUNTED_RUN"])
+
+
+def kill_process():
+    if "CLUSTER_CHECKPOINT_DIR" not in os.environ:
+        return
+    os.kill(os.getpid(), signal.SIGTERM)
+
+
+def kill_at_ten(count):
+    if count == 10:
+        kill_process()
+
+
+class IndirectKills(Feature):
+    """Counters that kill through helper functions. Training also uses `scale` and `period`."""
+
+    logged = passed = scale = period = 0
+
+    def extra_loss(self, batch):
+        self.logged += 1
+        if self.logged % 2:
+            logging.getLogger(__name__).debug("batch %d", self.logged)
+        if self.logged == 10:
+            kill_process()
+
+        self.passed += 1
+        kill_at_ten(self.passed)
+
+        self.period += 1
+        if self.period % 3 == 0:
+            self.grow_or_kill()
+
+        self.scale += 1
+        kill_at_ten(-self.scale)
+        return math.log(self.scale) * self.first.square().mean()
+
+    def grow_or_kill(self):
+        self.scale += 1
+        if self.scale < 1000:
+            return
+        os.abort()
+
+
+class DivergenceCheck(Feature):
+    """Fails on purpose, and would not without its state."""
+
+    bad_steps = 0
+
+    def extra_loss(self, batch):
+        self.bad_steps += 1
+        if self.bad_steps == 12:
+            raise RuntimeError("training has diverged")
+        return 0
 
 
 class CountedSetup(Feature):

@@ -36,6 +36,8 @@ CLEAR_SETUP_CALL = re.compile(
     r"mkdir|makedirs|mkdtemp|init|init_trackers|connect|login|start|start_run|watch"
 )
 KILL_CALL = re.compile(r"kill|killpg|raise_signal|abort|_exit")
+# The search for a kill follows this many nested calls, which also ends a recursion.
+MAX_HELPER_DEPTH = 3
 # A comparison with another constant waits for a later point of training.
 FIRST_USE_VALUES = (None, 0, 1, "")
 # The Trainer's own objects, whose attributes have common names such as `epoch`.
@@ -78,10 +80,11 @@ def _is_script_object(value: object) -> bool:
 class _Scope:
     """Looks up the objects that a function's expressions refer to. None stands for an unknown one."""
 
-    def __init__(self, function: FunctionType, instance: object) -> None:
+    def __init__(self, function: FunctionType, instance: object, depth: int = 0) -> None:
         self.code = function.__code__
         self.instance = instance
-        self.nodes = _parse(self.code)
+        self.depth = depth
+        self.nodes = _parse(self.code) if depth <= MAX_HELPER_DEPTH else []
         self._globals = function.__globals__
         self._cells = dict(zip(self.code.co_freevars, function.__closure__ or (), strict=True))
         self._locals: dict[str, Any] = dict.fromkeys(self.code.co_varnames)
@@ -93,6 +96,18 @@ class _Scope:
                     # The package is enough to judge a call.
                     package = (getattr(node, "module", None) or alias.name).partition(".")[0]
                     self._locals[alias.asname or alias.name] = sys.modules.get(package)
+
+    @property
+    def body(self) -> list[ast.stmt]:
+        return next((it.body for it in self.nodes if isinstance(it, ast.FunctionDef)), [])
+
+    def helper(self, statement: ast.AST) -> _Scope | None:
+        """Returns the script's function that a statement calls, if the statement is only that call."""
+        call = _as_call(statement)
+        function = _as_function(self.value(call.func)) if call else None
+        if call and function and is_script_file(function.__code__.co_filename):
+            return _Scope(function, self.place(call.func)[0], self.depth + 1)
+        return None
 
     def place(self, node: ast.AST) -> tuple[Any, object]:
         """Returns the object, dictionary or cell that holds an expression's value, and the name in it."""
@@ -140,6 +155,12 @@ class _Scope:
             module = type(owner).__module__
         is_own = is_script_file(getattr(sys.modules.get(module), "__file__", None))
         return not is_own and module.partition(".")[0] not in HARMLESS_PACKAGES
+
+
+def _as_call(statement: ast.AST) -> ast.Call | None:
+    if isinstance(statement, ast.Expr) and isinstance(statement.value, ast.Call):
+        return statement.value
+    return None
 
 
 def _called_name(node: ast.AST) -> str:
@@ -277,19 +298,79 @@ def _find_reads(scope: _Scope, owner: object, name: str) -> set[ast.AST]:
     return reads - ignored
 
 
-def _find_killing_code(scope: _Scope) -> Iterator[ast.AST]:
-    """Yields the nodes of the conditions and blocks that end the process."""
+def _walk(parts: Iterable[ast.AST]) -> set[ast.AST]:
+    return {node for part in parts for node in ast.walk(part)}
+
+
+def _only_reports(scope: _Scope, statement: ast.AST) -> bool:
+    """Returns whether a statement does no more than print or log."""
+    if isinstance(statement, ast.If):
+        return all(_only_reports(scope, it) for it in statement.body + statement.orelse)
+    if helper := scope.helper(statement):
+        return bool(helper.body) and all(_only_reports(helper, it) for it in helper.body)
+    if call := _as_call(statement):
+        name = _called_name(call)
+        return name == "print" or bool(REPORTING_CALL.fullmatch(name))
+
+    is_docstring = isinstance(statement, ast.Expr) and isinstance(statement.value, ast.Constant)
+    return is_docstring or isinstance(statement, (ast.Import, ast.ImportFrom))
+
+
+def _find_reporting_code(scope: _Scope) -> set[ast.AST]:
+    return _walk(it for it in scope.nodes if _only_reports(scope, it))
+
+
+def _find_killing_code(scope: _Scope) -> set[ast.AST]:
+    """Returns the nodes of the conditions and blocks that end the process, and of calls like `maybe_kill(count)`."""
+    parts: list[ast.AST] = []
     for condition, block in _branches(scope):
-        if _kills(block):
-            for part in (condition, *block):
-                yield from ast.walk(part)
+        if _kills(scope, block):
+            parts += [condition, *block]
+
+    for node in scope.nodes:
+        if (helper := scope.helper(node)) and _uses_arguments_only_to_kill(helper):
+            parts.append(node)
+    return _walk(parts)
 
 
-def _kills(block: list[ast.stmt]) -> bool:
-    if len(block) == 1 and isinstance(block[0], ast.If) and not block[0].orelse:
-        return _kills(block[0].body)
-    calls = (it.value for it in block if isinstance(it, ast.Expr))
-    return any(KILL_CALL.fullmatch(_called_name(it)) for it in calls)
+def _uses_arguments_only_to_kill(scope: _Scope) -> bool:
+    parameters = {it.arg for it in scope.nodes if isinstance(it, ast.arg)} - {"self", "cls"}
+    uses = {it for it in scope.nodes if isinstance(it, ast.Name) and it.id in parameters}
+    killing_code = _find_killing_code(scope)
+    return bool(uses & killing_code) and uses <= killing_code | _find_reporting_code(scope)
+
+
+def _always_kills(scope: _Scope, block: list[ast.stmt]) -> bool:
+    for statement in block:
+        if helper := scope.helper(statement):
+            if _always_kills(helper, helper.body):
+                return True
+        elif (call := _as_call(statement)) and KILL_CALL.fullmatch(_called_name(call)):
+            # `self.simulator.kill()` ends another process.
+            if not re.match(r"self\.\w+\.", ast.unparse(call.func)):
+                return True
+        elif scope.depth and any(isinstance(it, ast.Return) for it in ast.walk(statement)):
+            return False
+    return False
+
+
+def _kills(scope: _Scope, block: list[ast.stmt]) -> bool:
+    """Returns whether a block ends the process, or only decides whether to end it."""
+    if _always_kills(scope, block):
+        return True
+
+    actions = [it for it in block if not _only_reports(scope, it)]
+    if not actions:
+        return False
+
+    first, *rest = actions
+    if isinstance(first, ast.If) and not first.orelse:
+        if isinstance(first.body[0], ast.Return):
+            return _kills(scope, rest)
+        return not rest and _kills(scope, first.body)
+
+    helper = scope.helper(first)
+    return not rest and helper is not None and _kills(helper, helper.body)
 
 
 def _tests_first_use(condition: ast.AST, reads: set[ast.AST], is_set: bool) -> bool:
@@ -320,15 +401,17 @@ def find_value_role(
     """Like `find_role`, for a number, a string or a path."""
     reads: set[ast.AST] = set()
     killing_code: set[ast.AST] = set()
+    reporting_code: set[ast.AST] = set()
     conditions: set[ast.AST] = set()
     is_made_by_setup = False
     others = (it for it in objects if type(it) is not type(owner))
     for scope in _scopes_naming(owner, name, others):
         reads |= _find_reads(scope, owner, name)
-        killing_code.update(_find_killing_code(scope))
+        killing_code |= _find_killing_code(scope)
+        reporting_code |= _find_reporting_code(scope)
 
         for condition, block in _branches(scope):
-            if reads.isdisjoint(ast.walk(condition)) or _kills(block):
+            if reads.isdisjoint(ast.walk(condition)) or _kills(scope, block):
                 continue
 
             nodes = (it for statement in block for it in ast.walk(statement))
@@ -346,7 +429,7 @@ def find_value_role(
                 conditions.update(ast.walk(condition))
                 is_made_by_setup |= bool(stores) and not is_number
 
-    if is_number and reads & killing_code and reads <= killing_code | conditions:
+    if is_number and reads & killing_code and reads <= killing_code | reporting_code | conditions:
         return FlagRole.KILL_COUNTER
     if not conditions:
         return FlagRole.STATE
