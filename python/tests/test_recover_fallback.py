@@ -92,6 +92,19 @@ def test_an_interrupted_trial_costs_no_state(tmp_path):
     assert start(tmp_path).trial.omit is Omit.NOTHING
 
 
+def test_trials_that_are_always_killed_come_to_an_end(tmp_path, kills):
+    fail(start(tmp_path))
+    for _ in range(20):
+        fallback = start(tmp_path)
+        if fallback.trial is None:
+            break
+        if fallback.trial.omit is not Omit.EVERYTHING:
+            fail(fallback)
+
+    assert fallback.trial is None
+    assert len(kills) == 7
+
+
 def test_hosts_with_different_files_agree(tmp_path, kills):
     folders = [tmp_path / "a", tmp_path / "b"]
     for folder in folders:

@@ -29,6 +29,8 @@ EXTERNAL_ERROR = re.compile(
     r"|[Tt]imed out|Connection reset|name resolution|Network is unreachable|No route to host"
     r"|No space left|quota exceeded|Input/output error|Stale file handle"
 )
+# An interrupted trial begins again, so without a limit one that is always killed would never end.
+MAX_OMITTING_STARTS = 6
 
 
 class Omit(IntEnum):
@@ -46,6 +48,8 @@ class Trial(NamedTuple):
     error: str
     # The keys of the restored values that are known to guard setup.
     guards: list[tuple[str, str]]
+    # How many starts have omitted state for this error.
+    omitting_starts: int = 0
 
 
 def _describe(error: BaseException) -> str:
@@ -111,8 +115,9 @@ class Fallback:
             path = max(self._folder.glob("trial-*.json"))
             number = int(path.name.split("-")[1])
             if fields := json.loads(path.read_bytes()):
-                omit, failed_step, error, guards = fields
-                return number, Trial(Omit(omit), failed_step, error, list(map(tuple, guards)))
+                omit, failed_step, error, guards, starts = fields
+                keys = list(map(tuple, guards))
+                return number, Trial(Omit(omit), failed_step, error, keys, starts)
         return number, None
 
     def start(
@@ -129,8 +134,9 @@ class Fallback:
 
         self.trial = trial
         if trial.omit is not Omit.NOTHING and not is_finished:
+            self.trial = trial._replace(omitting_starts=trial.omitting_starts + 1)
             # If this start is interrupted, the error's cause may be gone by the next one.
-            self._write(trial._replace(omit=Omit.NOTHING))
+            self._write(self.trial._replace(omit=Omit.NOTHING))
 
     @property
     def may_save(self) -> bool:
@@ -156,7 +162,8 @@ class Fallback:
             return
 
         failed_step = max(step, self.trial.failed_step) if self.trial else step
-        trial = Trial(omit, failed_step, _describe(error)[:200], guards)
+        omitting_starts = self.trial.omitting_starts if self.trial else 0
+        trial = Trial(omit, failed_step, _describe(error)[:200], guards, omitting_starts)
         has_trained = step > self._checkpoint_step + 1
         if is_deliberate and has_trained and self.trial is None:
             # Omitting state would defeat a check such as "three bad scores in a row". Only a retry goes on.
@@ -170,6 +177,8 @@ class Fallback:
         if self.trial is None:
             return Omit.NOTHING
         if self._has_passed or self.trial.omit is Omit.EVERYTHING:
+            return None
+        if self.trial.omitting_starts >= MAX_OMITTING_STARTS:
             return None
         if self.trial.omit is Omit.GUARDS:
             return Omit.EVERYTHING

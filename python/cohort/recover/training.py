@@ -27,6 +27,7 @@ from .batch import BatchLayout
 from .fallback import find_raising_file
 from .folder import Checkpoint, TrainingPosition
 from .hooks import flush, log_line, rank, read_seconds, tell
+from .loader_workers import LoaderWorkerWatch
 from .order import RngTracker
 from .saving import Checkpoints, Snapshot, SnapshotWriter
 from .script.holders import is_script_file
@@ -80,6 +81,7 @@ class Training:
     def __init__(self) -> None:
         self.undo = ExitStack()
         self.order = RngTracker()
+        self.loader_workers = LoaderWorkerWatch()
         self.script = KeptState()
         self.hangs = hangs.HangDetector()
         self.phase = StepPhase.BETWEEN
@@ -202,6 +204,7 @@ class Training:
     def follow_loaders(self, loaders: list[Any]) -> None:
         self.order.follow(loaders)
         self.script.data.follow(loaders)
+        self.loader_workers.follow(loaders, self.undo)
 
     def record_epoch_start(self, moment: int, is_last: bool) -> None:
         self.script.loop_values[f"data at {moment}"] = self.script.data.capture()
@@ -267,6 +270,7 @@ class Training:
             return
 
         self.checkpoints.fallback.record_progress(self.step(), is_finished)
+        self.loader_workers.warn_once()
         is_step = self.phase == StepPhase.UPDATED
         if self._evaluation_started_at is not None:
             self._evaluation_seconds = time.monotonic() - self._evaluation_started_at
@@ -545,8 +549,8 @@ class Training:
     def _arrange_fallback(self, error: Exception) -> None:
         tracker = self.script.tracker
         # If only some of the state was kept, that may be why the script's own check has failed.
-        is_deliberate = is_script_file(find_raising_file(error)) and not tracker.lost
-        guards = tracker.restored_guards()
+        is_deliberate = is_script_file(find_raising_file(error)) and not tracker.has_lost_state
+        guards = tracker.restored_guards() | self.script.data.restored_guards()
         self.checkpoints.fallback.handle_error(error, self.step(), guards, is_deliberate)
 
     def _note_sigterm(self) -> None:

@@ -10,6 +10,7 @@ import signal
 import stateful_programs as scripts
 import torch
 from cases import IS_TRAINER, LIBRARY, SimulatedJob, run_cases
+from guard_roles import only_guards_of_harmless_code_start_again
 
 
 class ComparedJob(SimulatedJob):
@@ -92,6 +93,19 @@ def state_that_cannot_be_kept_is_named_at_the_first_step():
     job.assert_output_contains("does not keep `features[0].tasks`: an iterator starts again")
     job.assert_output_contains("does not keep `features[0].file`")
     job.assert_equals_baseline(1)
+
+
+def random_numbers_in_loader_workers_are_named_at_the_first_step():
+    warning = "does not keep the random numbers that the DataLoader's workers draw"
+    for new_collator in (scripts.NoisyCollator, scripts.MaskingCollator):
+        job = ComparedJob(new_collator.__name__, workers=1, new_collator=new_collator)
+        job.interrupt(1, "forward 1")
+        assert job.output().count(warning) == 1, job.output()
+
+    job = ComparedJob("plain-workers", workers=1, new_collator=lambda: scripts.default_collate)
+    job.interrupt(1, "forward 3", action="stop")
+    job.assert_equals_baseline(1)
+    job.assert_no_warning()
 
 
 def lazy_setup_runs_again_and_training_flags_are_kept():
@@ -189,8 +203,10 @@ CASES = [
     a_large_tensor_that_changes_in_a_step_is_saved_together,
     the_best_model_outlives_its_folder,
     state_that_cannot_be_kept_is_named_at_the_first_step,
+    random_numbers_in_loader_workers_are_named_at_the_first_step,
     lazy_setup_runs_again_and_training_flags_are_kept,
     guards_of_other_types_and_kill_counters_start_again,
+    only_guards_of_harmless_code_start_again,
     fallback_omits_the_state_that_makes_a_script_fail,
     fallback_costs_no_state_if_the_error_has_another_cause,
     fallback_does_not_hide_a_deliberate_failure,

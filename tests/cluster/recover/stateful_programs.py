@@ -443,6 +443,18 @@ class NoisyCollator:
         return batch
 
 
+class MaskingCollator:
+    """Draws only from a nested generator of its own, as augmentation libraries do."""
+
+    def __init__(self):
+        self.transforms = [{"generator": numpy.random.default_rng(0)}]
+
+    def __call__(self, samples):
+        batch = default_collate(samples)
+        batch["x"][:, self.transforms[0]["generator"].integers(4)] = 0
+        return batch
+
+
 class QueueLoader:
     """A loader whose state names the rows of its own rank, in another order each epoch."""
 
@@ -479,7 +491,15 @@ def write_features(log, net, features, **more):
     write_result(log, {"weights": flatten(net.state_dict().values()), **results, **more})
 
 
-def trainer(log, kinds=(), keeps_best=False, has_own_format=False, steps=STEPS):
+def trainer(
+    log,
+    kinds=(),
+    keeps_best=False,
+    has_own_format=False,
+    steps=STEPS,
+    workers=0,
+    new_collator=NoisyCollator,
+):
     net = Net(noisy=True)
     features = [kind(net) for kind in kinds]
 
@@ -540,6 +560,7 @@ def trainer(log, kinds=(), keeps_best=False, has_own_format=False, steps=STEPS):
         "eval_strategy": "steps",
         "eval_steps": 4,
         "save_strategy": "no",
+        "dataloader_num_workers": workers,
     }
     if keeps_best:
         settings |= {"save_strategy": "steps", "save_steps": 4, "save_total_limit": 1}
@@ -553,12 +574,21 @@ def trainer(log, kinds=(), keeps_best=False, has_own_format=False, steps=STEPS):
     optimizers = torch.optim.Adam(net.parameters(), 0.02), None
     data = SampleDataset()
     trainer_class(
-        net, args, NoisyCollator(), data, data, callbacks=[Hooks()], optimizers=optimizers
+        net, args, new_collator(), data, data, callbacks=[Hooks()], optimizers=optimizers
     ).train()
     write_features(log, net, features, trained=[len(os.environ.get("TRAINED", ""))])
 
 
-def lightning(log, kinds=(), keeps_best=False, has_queue=False, is_reloaded=False, steps=STEPS):
+def lightning(
+    log,
+    kinds=(),
+    keeps_best=False,
+    has_queue=False,
+    is_reloaded=False,
+    steps=STEPS,
+    workers=0,
+    new_collator=NoisyCollator,
+):
     net = Net(noisy=True)
     features = [kind(net) for kind in kinds]
     batch = 4 // int(os.environ["WORLD_SIZE"])
@@ -573,10 +603,10 @@ def lightning(log, kinds=(), keeps_best=False, has_queue=False, is_reloaded=Fals
         def train_dataloader(self):
             self.rows -= 4
             data = torch.utils.data.Subset(SampleDataset(), range(self.rows))
-            return (
-                QueueLoader()
-                if has_queue
-                else DataLoader(data, batch, shuffle=True, collate_fn=NoisyCollator())
+            if has_queue:
+                return QueueLoader()
+            return DataLoader(
+                data, batch, shuffle=True, num_workers=workers, collate_fn=new_collator()
             )
 
         def on_train_start(self):

@@ -52,6 +52,9 @@ class DataState:
     def lost(self) -> dict[Key, str]:
         return self._tracker.lost if self._tracker else {}
 
+    def restored_guards(self) -> set[Key]:
+        return self._tracker.restored_guards() if self._tracker else set()
+
     def capture(self) -> Values:
         if self._tracker is None:
             return {}

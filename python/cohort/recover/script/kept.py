@@ -257,6 +257,12 @@ class KeptState:
                 if trial.omit is Omit.EVERYTHING or entry in trial.guards:
                     omitted.update(keys)
                     del values[entry]
+                elif entry[0] == LOOP:
+                    nested_guards = set(keys).intersection(trial.guards)
+                    omitted.update(nested_guards)
+                    values[entry] = {
+                        it: values[entry][it] for it in keys if it not in nested_guards
+                    }
 
         if omitted:
             tell(

@@ -82,7 +82,7 @@ class StateTracker:
         self._changed: Values = {}
         self._guarded_scopes: set[str] = set()
         self._flag_roles: dict[tuple[Key, str], FlagRole] = {}
-        self._layer_roles: dict[tuple[type, str], FlagRole] = {}
+        self._layer_roles: dict[tuple[type, str, str], FlagRole] = {}
         self._referenced: Tensors = {}
         self._watch = TensorWatch([])
         self._initial: Values = {}
@@ -361,9 +361,7 @@ class StateTracker:
             return False
 
         if (key, item) not in self._flag_roles:
-            owner = node.slots[key[1]].value if item else node.holder.owner
-            name = item or key[1] or display_name(key).rpartition(".")[2]
-            role = self._find_role(owner, name, value)
+            role = self._find_role(key, item, value)
             # An object that is created during training has no initial value to return to.
             if role is FlagRole.SETUP and node.is_new:
                 role = FlagRole.BOTH
@@ -378,17 +376,26 @@ class StateTracker:
                 self.lost[label, ""] = KILL_COUNTER
         return self._flag_roles[key, item] in (FlagRole.SETUP, FlagRole.KILL_COUNTER)
 
-    def _find_role(self, owner: object, name: str, value: object) -> FlagRole:
+    def _find_role(self, key: Key, item: str, value: object) -> FlagRole:
+        node = self._graph.nodes[key[0]]
+        owner = node.slots[key[1]].value if item else node.holder.owner
+        name = item or key[1] or display_name(key).rpartition(".")[2]
         objects = (it.holder.owner for it in self._graph.nodes.values())
         if type(value) is bool:
             return find_role(owner, name, objects)
 
         # A model may have thousands of layers with the same counter.
-        role = self._layer_roles.get((type(owner), name))
+        layer_key = (type(node.holder.owner), key[1], item)
+        role = self._layer_roles.get(layer_key)
         role = role or find_value_role(owner, name, objects, isinstance(value, (int, float)))
-        if isinstance(owner, torch.nn.Module) and role is FlagRole.STATE:
-            self._layer_roles[type(owner), name] = role
+        if isinstance(node.holder.owner, torch.nn.Module) and role is FlagRole.STATE:
+            self._layer_roles[layer_key] = role
         return role
+
+    @property
+    def has_lost_state(self) -> bool:
+        """Whether something is not kept that the restarted script may miss. Logs and repeated setup do not count."""
+        return any(it not in (PROCESS_LOG, SETUP_FLAG, KILL_COUNTER) for it in self.lost.values())
 
     def restored_guards(self) -> set[Key]:
         """Returns the values that are restored although they guard setup."""
