@@ -190,6 +190,10 @@ def exit_if_stopping() -> None:
     # A launcher ends all its processes when the first one exits.
     vote(True, group=listen().group)
     atexit.unregister(_exit_unfinished)
+
+    # The worker sends its SIGTERM once the listener closes, which would make this orderly exit look like a kill.
+    with contextlib.suppress(ValueError):
+        signal.signal(signal.SIGTERM, signal.SIG_IGN)
     raise SystemExit(EXIT_STOPPED)
 
 

@@ -72,8 +72,9 @@ class ReplicaGroup:
             # Messages under one name are all padded to the size of the largest.
             replies = self._members.exchange(topic if is_large else "members", [topic, message])
         except Interrupted as error:
-            advice = "; every rank must call run.save_model()" if topic == "save_model" else ""
-            self._exit_after_loss(f"{error}{advice}")
+            if topic == "save_model":
+                self._exit_after_loss(f"every rank must call run.save_model() ({error})")
+            self._exit_after_loss(str(error))
 
         topics = {reply_topic for reply_topic, _ in replies}
         if "leave" in topics:

@@ -123,6 +123,7 @@ def fsdp_notice():
     cluster.run("stop", "job")
     wait_for("the stop", lambda: status()["phase"] == "stopped")
     assert status()["checkpoint"]["step"] == int(recorded("steps")[-1])
+    assert status()["reason"].endswith("checkpoint saved"), status()
     cluster.run("resume", "job")
     wait_for_start(3)
 
