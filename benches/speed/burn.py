@@ -32,6 +32,8 @@ UNOPTIMIZED_CRATES = (
     *("gemm-c32", "gemm-c64", "gemm-f16", "gemm-f64", "burn-ir", "burn-linalg", "burn-einsum"),
     *("axum", "hyper", "tokio", "rustls", "cudarc", "cohort-api-job", "cohort-cuda", "toml"),
     *("regex-automata", "regex-syntax", "aho-corasick", "gimli", "object", "backtrace", "time"),
+    *("axum-core", "h2", "http", "hyper-util", "tower", "tokio-util", "ring", "rustls-webpki"),
+    *("addr2line", "miniz_oxide", "nix", "nom", "regex", "rustix", "toml_parser", "winnow"),
 )
 
 
