@@ -91,6 +91,9 @@ class Examples:
         def __init__(self):
             self.guard = 0
 
+        def on_train_begin(self):
+            self.guard = 0
+
         def hook(self):
             self.guard = self.guard + 1
             if self.guard != 10:

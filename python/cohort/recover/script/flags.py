@@ -23,7 +23,6 @@ from .syntax import (
     follow_calls,
     is_store,
     scopes_naming,
-    walk_all,
 )
 
 # These count as setup on any object, because the type of a local variable is unknown.
@@ -54,7 +53,9 @@ GuardedCode = list[tuple[Scope, ast.AST]]
 
 
 def _guarded_code(scope: Scope, branch: Branch) -> GuardedCode:
-    return list(follow_calls(scope, walk_all(branch.block), set()))
+    # A function is followed only at its first call, so the order must be the same in every process.
+    nodes = (it for statement in branch.block for it in ast.walk(statement))
+    return list(follow_calls(scope, nodes, set()))
 
 
 def _is_setup(scope: Scope, node: ast.AST) -> bool:
@@ -106,12 +107,12 @@ def _has_other_trigger(condition: ast.AST, runs_if: bool, guard_uses: set[ast.AS
 
 
 def _may_change_result(
-    scope: Scope, branch: Branch, guard_uses: set[ast.AST], owner: object, name: str
+    branch: Branch, guarded: GuardedCode, guard_uses: set[ast.AST], owner: object, name: str
 ) -> bool:
     """Returns whether running the guarded block once more could change the result of training."""
     if _has_other_trigger(branch.condition, branch.runs_if, guard_uses):
         return True
-    return any(_is_update(inner, it, owner, name) for inner, it in _guarded_code(scope, branch))
+    return any(_is_update(inner, it, owner, name) for inner, it in guarded)
 
 
 def find_role(owner: object, name: str, objects: Iterable[object]) -> FlagRole:
@@ -135,7 +136,7 @@ def find_role(owner: object, name: str, objects: Iterable[object]) -> FlagRole:
                 is_store(it) and inner.refers_to(it, owner, name) for inner, it in guarded
             )
             if is_set and any(_is_setup(inner, it) for inner, it in guarded):
-                if _may_change_result(scope, branch, uses, owner, name):
+                if _may_change_result(branch, guarded, uses, owner, name):
                     return FlagRole.BOTH
                 conditions.update(ast.walk(branch.condition))
 
@@ -215,7 +216,7 @@ def find_value_role(
             is_set = any(is_store(it) and inner.refers_to(it, owner, name) for inner, it in guarded)
             has_setup = any(_is_clear_setup(inner, it) for inner, it in guarded)
             if has_setup and _tests_first_use(branch.condition, reads, is_set):
-                if _may_change_result(scope, branch, reads, owner, name):
+                if _may_change_result(branch, guarded, reads, owner, name):
                     return FlagRole.BOTH
                 conditions.update(ast.walk(branch.condition))
                 is_set_by_setup |= is_set

@@ -13,6 +13,8 @@ from .syntax import REPORTING_CALL, Scope, as_call, branches, called_name, walk_
 EXIT_CALL = re.compile(r"raise_signal|abort|_exit")
 SIGNAL_CALL = re.compile(r"kill|killpg")
 OWN_PID_CALL = re.compile(r"getpid|getppid|getpgrp|getpgid")
+# These run once before training, so an assignment in them only initializes a counter.
+INITIALIZER = re.compile(r"__init__|__post_init__|setup|on_init_end|on_(train|fit)_(begin|start)")
 
 
 def _only_reports(scope: Scope, statement: ast.AST) -> bool:
@@ -99,7 +101,7 @@ def _ends_own_process(scope: Scope, call: ast.Call) -> bool:
 
 def _resets(scope: Scope, owner: object, name: str) -> bool:
     """Returns whether a function does more to a counter than count, as for the patience of early stopping."""
-    return scope.code.co_name != "__init__" and any(
+    return not INITIALIZER.fullmatch(scope.code.co_name) and any(
         isinstance(node, ast.Assign)
         and not isinstance(node.value, ast.BinOp)
         and any(scope.refers_to(target, owner, name) for target in node.targets)
