@@ -62,7 +62,7 @@ impl Flusher {
                 Ok(checkpoint) => {
                     self.checkpoint = checkpoint;
                     lock(&session.tail).batches.pop_front();
-                    self.progress.send_if_modified(|it| it.last_error.take().is_some());
+                    self.progress.send_modify(|it| it.last_error = None);
                     if let Err(error) = self.collect_garbage().await {
                         warn!(%error, "cannot delete old objects of a feature group");
                     }

@@ -188,11 +188,14 @@ impl FeatureGroups {
         Ok(())
     }
 
-    async fn flush_remaining(&self, name: &str) -> Result<()> {
+    pub(crate) async fn flush_remaining(&self, name: &str) -> Result<()> {
         let (group, _) = self.get_or_open(name, true)?;
         let session = group.session().await?;
         // `through` is set for as long as the flush is unfinished.
         while session.flush(None).await?.through.is_some() {}
+
+        // Closing the group cancels the flusher, and a cancelled write could land after the deletion.
+        session.wait_for_checkpoints().await;
         Ok(())
     }
 }

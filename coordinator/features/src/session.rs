@@ -171,6 +171,14 @@ impl GroupSession {
             .unwrap_or(Ok(FlushProgress { through: Some(through) }))
     }
 
+    /// Waits until the flusher has written the checkpoints of all flushed rows, or has failed.
+    pub(crate) async fn wait_for_checkpoints(&self) {
+        let is_idle =
+            |state: &FlushState| state.last_error.is_some() || lock(&self.tail).batches.is_empty();
+        // An error means that the session has ended.
+        let _ = self.progress.clone().wait_for(is_idle).await;
+    }
+
     pub(crate) fn backlog(&self) -> OfflineBacklog {
         let FlushState { flushed_position, last_error: flush_error } =
             self.progress.borrow().clone();

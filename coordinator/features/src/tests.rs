@@ -178,6 +178,23 @@ async fn both_stores_match_a_reference_model_across_random_failovers() {
 }
 
 #[tokio::test]
+async fn the_last_flush_of_a_deleted_group_leaves_no_write_in_progress() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let leader = TestLeader::new(folder.path(), false, "running");
+    leader.write(json!({ "put": [{ "id": 1, "time": 1, "n": 1 }] })).await.expect("written");
+    drop(leader);
+
+    let leader = TestLeader::new(folder.path(), false, "deleted");
+    leader.groups.flush_remaining("g").await.expect("flushed");
+
+    // The checkpoint is the flusher's last write. An unfinished object has `#` in its name.
+    let files = list_files(&folder.path().join("features"));
+    let paths = Vec::from_iter(files.iter().map(|path| path.to_string_lossy()));
+    assert!(paths.iter().any(|path| path.contains("/checkpoints/")), "{paths:?}");
+    assert!(!paths.iter().any(|path| path.contains('#')), "{paths:?}");
+}
+
+#[tokio::test]
 async fn a_leader_that_was_replaced_neither_reads_nor_writes() {
     let folder = tempfile::tempdir().expect("a folder");
     let put = |n: i64| json!({ "put": [{ "id": 1, "time": 1, "n": n }] });
