@@ -2,6 +2,7 @@
 
 mod file;
 mod git;
+mod python_flags;
 mod spec;
 
 use std::io::{self, IsTerminal, Write};
@@ -23,6 +24,7 @@ use tokio_stream::StreamExt;
 use worker::Executor;
 
 pub use self::file::{args_from_file, args_from_table, take_command};
+use self::python_flags::find_isolating_flag;
 use self::spec::build_spec;
 pub(super) use self::spec::read_secret;
 pub(super) use self::spec::{active_shell_variables, encrypt_secrets, shell_variables};
@@ -46,6 +48,8 @@ pub async fn run(global: &GlobalArgs, args: &RunArgs, resume: bool) -> Result<()
     }
 
     let (mut spec, secrets) = read_command(args)?;
+    warn_if_recovery_is_bypassed(args);
+
     let mut signals = Signals::new()?;
     let dir = local_run_folder(global, spec.name.as_str(), resume);
     let launch = async |access: &ClusterAccess,
@@ -122,6 +126,18 @@ pub async fn run(global: &GlobalArgs, args: &RunArgs, resume: bool) -> Result<()
     let global =
         &GlobalArgs { dir: resume.then(|| dir.clone()).or(global.dir.clone()), ..global.clone() };
     report_outcome(global, &spec.name, Some(&dir).filter(|_| args.local), status)
+}
+
+fn warn_if_recovery_is_bypassed(args: &RunArgs) {
+    // The environments that emulate AWS images load the cluster's code in any case.
+    if args.recover
+        && args.image.is_none()
+        && let Some(flag) = find_isolating_flag(&args.command)
+    {
+        eprintln!(
+            "warning: --recover has no effect under `python -{flag}`, so a restart would train from the beginning; remove -{flag}"
+        );
+    }
 }
 
 /// A command and its named secrets, which are not encrypted yet.
