@@ -115,9 +115,10 @@ class Fallback:
             path = max(self._folder.glob("trial-*.json"))
             number = int(path.name.split("-")[1])
             if fields := json.loads(path.read_bytes()):
-                omit, failed_step, error, guards, starts = fields
+                # Files of earlier releases lack the number of starts.
+                omit, failed_step, error, guards, *starts = fields
                 keys = list(map(tuple, guards))
-                return number, Trial(Omit(omit), failed_step, error, keys, starts)
+                return number, Trial(Omit(omit), failed_step, error, keys, *starts)
         return number, None
 
     def start(
