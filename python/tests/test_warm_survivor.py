@@ -28,3 +28,14 @@ def test_open_files_are_complete(tmp_path, opener, reader, output):
     assert (result.returncode, result.stdout) == (1, output), result.stderr
     with reader(tmp_path / "log", "rt") as log:
         assert log.read() == "step 7"
+
+
+def test_frozen_standard_output_is_flushed(tmp_path, monkeypatch):
+    # A warm server freezes its objects, and its forks inherit them.
+    script = "import gc; gc.freeze()" + SCRIPT.format(opener="open")
+    script = script.replace("raise ", "atexit.register(print, 'last line')\nraise ")
+    monkeypatch.delenv("PYTHONUNBUFFERED", raising=False)
+    command = [sys.executable, "-c", script, tmp_path / "log"]
+    result = subprocess.run(command, capture_output=True, text=True, check=False)
+
+    assert (result.returncode, result.stdout) == (1, "last line\n"), result.stderr

@@ -553,7 +553,7 @@ class _HuggingFaceSession(DataSession):
 def _free_memory_without_gc(free_memory: OriginalFn, *args: Any) -> Any:
     """Calls `free_memory` without garbage-collecting existing objects.
 
-    A full collection would take half the time of a warm start, and only a GPU needs the memory back immediately.
+    A full collection takes tenths of a second, and only a GPU needs the memory back immediately.
     """
     gc.freeze()
     try:

@@ -14,6 +14,7 @@ little besides built-in modules.
 """
 
 import atexit
+import gc
 import os
 
 from . import launch, record, survivor, wire
@@ -23,9 +24,13 @@ def start(order: str) -> None:
     """Starts warm or cold according to `order`, the value of COHORT_WARM. Returns in the process that will run the
     script.
     """
+    mode, _, argument = order.partition(" ")
+    if mode == "serve":
+        # A fork keeps the server's objects frozen, because each collection would copy their pages. At exit they must
+        # thaw, or Python would not close the files in the script's globals.
+        atexit.register(gc.unfreeze)
     atexit.register(survivor.exit_early_if_peer_is_lost)
 
-    mode, _, argument = order.partition(" ")
     if mode == "serve":
         from . import bootstrap
 

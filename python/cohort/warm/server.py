@@ -403,8 +403,6 @@ class Server:
         filters[:] = self.filters
         # `copy` is this package's module for forked processes, not the standard library's.
         copy.reset_after_fork()
-        # Otherwise Python would not close the files in the script's globals at exit.
-        gc.unfreeze()
 
         names = dict.fromkeys(
             top_level_package(stage.name)

@@ -3,10 +3,16 @@
 The restart waits for this exit, and Python needs up to a second to unload PyTorch.
 """
 
+from __future__ import annotations
+
 import gc
 import io
 import os
 import sys
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from typing import Any
 
 # Gloo's messages for a dead peer.
 LOST_PEER_MESSAGES = ("Connection closed by peer", "Connection reset by peer", "Broken pipe")
@@ -42,8 +48,10 @@ def exit_early_if_peer_is_lost() -> None:
 
     # Python would have flushed the open files. `isinstance` is too slow here, and wakes lazy objects.
     file_types = {io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom}
-    for file in [candidate for candidate in objects if type(candidate) in file_types]:
-        with contextlib.suppress(OSError, ValueError):
+    files: list[Any] = [candidate for candidate in objects if type(candidate) in file_types]
+    # After a warm start, the standard streams are frozen, and so missing from `objects`.
+    for file in [sys.stdout, sys.stderr, *files, sys.__stdout__, sys.__stderr__]:
+        with contextlib.suppress(Exception):
             file.flush()
     os._exit(1)
 
