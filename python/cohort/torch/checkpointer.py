@@ -19,6 +19,7 @@ from torch.utils._pytree import tree_leaves
 
 from . import channel, notices
 from .dcp import StorageReader, StorageWriter, can_upload_now, snapshot_saver
+from .dtensors import DirectShardCopies
 from .optimizer_state import ready_to_load, without_dummy_step
 from .transfer import CheckpointError, check_step
 
@@ -87,12 +88,13 @@ class Checkpointer:
                 saved["model"].update(
                     {name: own["buffers"][name] for name in self._rank_buffers(saved["model"])}
                 )
-            set_state_dict(
-                self._model,
-                self._optimizers,
-                model_state_dict=saved["model"],
-                optim_state_dict=saved["optimizer"],
-            )
+            with DirectShardCopies():
+                set_state_dict(
+                    self._model,
+                    self._optimizers,
+                    model_state_dict=saved["model"],
+                    optim_state_dict=saved["optimizer"],
+                )
 
         for name, value in saved["state"].items():
             _set_state(self._state[name], _deserialize(value) if type(value) is bytes else value)

@@ -4,7 +4,8 @@ The functions accept plain tensors too. PyTorch's DTensor package is slow to imp
 DTensor exists.
 """
 
-from collections.abc import Iterable
+import weakref
+from collections.abc import Callable, Iterable
 from typing import Any
 
 import torch
@@ -13,6 +14,9 @@ from .errors import raise_usage_error
 
 # How a tensor is sharded, as JSON. It is the same on every rank.
 Sharding = dict[str, Any]
+
+# Listing a mesh's ranks is too slow to repeat for each tensor.
+_mesh_keys: weakref.WeakKeyDictionary[Any, str] = weakref.WeakKeyDictionary()
 
 
 def is_dtensor(tensor: object) -> bool:
@@ -38,6 +42,37 @@ def sharded_like(template: Any, shard: torch.Tensor) -> torch.Tensor:
         stride=template.stride(),
     )
     return tensor
+
+
+def _is_sharded_alike(first: Any, second: Any) -> bool:
+    return (
+        is_dtensor(first)
+        and is_dtensor(second)
+        and first.shape == second.shape
+        and first.device_mesh == second.device_mesh
+        and first.placements == second.placements
+    )
+
+
+class DirectShardCopies(torch.overrides.TorchFunctionMode):  # type: ignore[misc, unused-ignore]
+    """Within this context, `copy_` between equally sharded tensors copies their local shards.
+
+    PyTorch plans the first copy of each shape for several milliseconds, which would dominate `load_state_dict`.
+    """
+
+    def __torch_function__(
+        self,
+        function: Callable[..., Any],
+        types: object,
+        args: tuple[Any, ...] = (),
+        kwargs: dict[str, Any] | None = None,
+    ) -> Any:
+        is_plain_copy = function is torch.Tensor.copy_ and len(args) == 2 and not kwargs
+        if is_plain_copy and not torch.is_grad_enabled() and _is_sharded_alike(*args):
+            target, source = args
+            local_shard(target).copy_(local_shard(source))
+            return target
+        return function(*args, **(kwargs or {}))
 
 
 def shard_offset(tensor: Any) -> tuple[int, ...]:
@@ -84,8 +119,10 @@ def describe_sharding(name: str, tensor: Any) -> Sharding:
 
 def _mesh_key(mesh: Any) -> str:
     """Identifies a mesh. Parallel submeshes have different ranks, but the same key."""
-    ranks = mesh.mesh
-    return f"{mesh.mesh_dim_names} {(ranks - ranks.min()).tolist()}"
+    if mesh not in _mesh_keys:
+        ranks = mesh.mesh
+        _mesh_keys[mesh] = f"{mesh.mesh_dim_names} {(ranks - ranks.min()).tolist()}"
+    return _mesh_keys[mesh]
 
 
 def _parse_placements(sharding: Sharding) -> list[Any]:

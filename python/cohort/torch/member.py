@@ -118,11 +118,18 @@ class GroupMember:
         group.abort(str(error))
         group.flight.tag = "waiting for the next generation"
         self.link.report("flight", request=0, log=group.flight.log(ending=str(error)))
-        if self.link.wait_for_assignment(self.place.generation, REGROUP_WAIT_SECONDS) is None:
-            blamed_rank = (
-                self._find_unreachable_rank() if error.blamed_rank is None else error.blamed_rank
-            )
-            self.link.report("broken", step=step, message=str(error)[:500], blames=blamed_rank)
+
+        # If a whole host has died, the leader needs this report to act before the host's lease expires.
+        unreachable_rank = self._find_unreachable_rank() if error.blamed_rank is None else None
+        wait_seconds = REGROUP_WAIT_SECONDS if unreachable_rank is None else 0
+        if self.link.wait_for_assignment(self.place.generation, wait_seconds) is not None:
+            return
+
+        blamed_rank = error.blamed_rank if unreachable_rank is None else unreachable_rank
+        if blamed_rank is None:
+            # A dying process may have closed its listener only now.
+            blamed_rank = self._find_unreachable_rank()
+        self.link.report("broken", step=step, message=str(error)[:500], blames=blamed_rank)
 
     def _find_unreachable_rank(self) -> int | None:
         """Finds a dead rank by probing each rank's listener, because Gloo's errors do not name one."""

@@ -137,8 +137,8 @@ def distribute_state(
     expected_digests: Mapping[str, str],
 ) -> None:
     """Copies the state from the up-to-date peers to the others. Each receiver becomes a sender in the next round."""
-    local_state = state.pack()
     needs_state = group.rank not in up_to_date_ranks
+    local_state = PackedState({}, {}) if needs_state else state.pack()
     local_shards = {name: local_shard(tensor) for name, tensor in local_state.tensors.items()}
     layout = {
         name: [dtype_name(shard.dtype), list(shard.shape)] for name, shard in local_shards.items()

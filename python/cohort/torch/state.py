@@ -10,7 +10,7 @@ from typing import Any
 import torch
 
 from .buffers import fit_buffer, fit_buffers, non_persistent_buffers
-from .dtensors import Meshes, Sharding, describe_sharding, is_dtensor, local_shard
+from .dtensors import DirectShardCopies, Meshes, Sharding, describe_sharding, is_dtensor, local_shard
 from .errors import raise_usage_error
 from .fingerprints import dataset_fingerprints, fingerprint
 from .room import TensorPool
@@ -276,6 +276,9 @@ class TrainingState:
             value = unpack(state.trees[name], state.tensors, target_device)
             if any(target is optimizer for optimizer in self.optimizers):
                 load_optimizer(target, value)
+            elif self.is_sharded:
+                with DirectShardCopies():
+                    fill(target, value)
             else:
                 fill(target, value)
 

@@ -19,11 +19,12 @@ from forked import (
 from sharded import apply_fsdp
 from torch.distributed import init_device_mesh
 from torch.distributed.fsdp import fully_shard
-from torch.distributed.tensor import Replicate, Shard, parallel
+from torch.distributed.tensor import Replicate, Shard, distribute_tensor, parallel
 from torch.distributed.tensor.experimental._attention import _ContextParallel, context_parallel
 
 import cohort.torch.run
 from cohort.torch import gradients, init_group
+from cohort.torch.dtensors import DirectShardCopies
 
 gradients.BUCKET_BYTES = 128
 
@@ -75,6 +76,21 @@ def token_weights_give_the_mean_over_tokens():
     assert_succeeds(partial(sharded.train, lambda net: None, FOLDER, 9, by_tokens=True), 2)
     assert_succeeds(partial(train, steps=9, by_tokens=True), 4)
     assert_succeeds(partial(train, apply_both, 4, by_tokens=True), 4)
+
+
+@register_case
+def direct_copies_keep_the_values_for_any_two_shardings():
+    def copy():
+        mesh = init_group(2)
+        values = torch.arange(16.0).reshape(4, 4)
+        for placement in (Shard(0), Shard(1), Replicate()):
+            source = distribute_tensor(values, mesh, [placement])
+            target = distribute_tensor(torch.zeros(4, 4), mesh, [Shard(0)])
+            with torch.no_grad(), DirectShardCopies():
+                target.copy_(source)
+            assert torch.equal(target.full_tensor(), values), placement
+
+    assert_succeeds(copy, 2)
 
 
 @register_case
