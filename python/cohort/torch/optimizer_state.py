@@ -7,6 +7,9 @@ from typing import Any
 import torch
 from torch.distributed.checkpoint.state_dict import _get_fqns
 
+from .dtensors import local_shard, sharded_like
+from .room import allocate_tensors
+
 # Apart from `step`, every tensor in the state of these optimizers is laid out like its parameter.
 ELEMENTWISE_OPTIMIZERS = (torch.optim.Adam, torch.optim.AdamW)
 
@@ -71,6 +74,7 @@ def _allocate_state(
     optimizer: torch.optim.Optimizer, saved_fields: Mapping[Any, dict[str, Any]]
 ) -> None:
     """Creates the state directly, because the dummy step takes longer than reading a snapshot."""
+    moments = []
     for group in optimizer.param_groups:
         for parameter in group["params"]:
             state = optimizer.state[parameter] = {}
@@ -78,20 +82,19 @@ def _allocate_state(
                 if field == "step":
                     state[field] = torch.zeros((), dtype=entry.properties.dtype, device="cpu")
                 else:
-                    state[field] = _empty_like(parameter)
+                    moments.append((parameter, field))
+
+    shards = _empty_like([local_shard(parameter) for parameter, _ in moments])
+    for (parameter, field), shard in zip(moments, shards, strict=True):
+        # The first operation on a DTensor of each shape is slow, so this uses none.
+        optimizer.state[parameter][field] = sharded_like(parameter, shard)
 
 
-def _empty_like(parameter: Any) -> Any:
-    if not hasattr(parameter, "placements"):
-        return torch.empty_like(parameter)
-
-    # The first operation on a DTensor of each shape is slow, so this uses none.
-    shard = torch.empty_like(parameter.to_local())
-    return parameter.from_local(
-        shard,
-        parameter.device_mesh,
-        parameter.placements,
-        run_check=False,
-        shape=parameter.shape,
-        stride=parameter.stride(),
+def _empty_like(tensors: Sequence[torch.Tensor]) -> list[torch.Tensor]:
+    is_plain = all(
+        type(it) in (torch.Tensor, torch.nn.Parameter) and it.is_cpu and it.is_contiguous()
+        for it in tensors
     )
+    if is_plain:
+        return allocate_tensors([(it.dtype, it.shape) for it in tensors])
+    return [torch.empty_like(it) for it in tensors]

@@ -10,7 +10,14 @@ from typing import Any
 import torch
 
 from .buffers import fit_buffer, fit_buffers, non_persistent_buffers
-from .dtensors import DirectShardCopies, Meshes, Sharding, describe_sharding, is_dtensor, local_shard
+from .dtensors import (
+    DirectShardCopies,
+    Meshes,
+    Sharding,
+    describe_sharding,
+    is_dtensor,
+    local_shard,
+)
 from .errors import raise_usage_error
 from .fingerprints import dataset_fingerprints, fingerprint
 from .room import TensorPool

@@ -48,9 +48,10 @@ def exit_early_if_peer_is_lost() -> None:
 
     # Python would have flushed the open files. `isinstance` is too slow here, and wakes lazy objects.
     file_types = {io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom}
-    files: list[Any] = [candidate for candidate in objects if type(candidate) in file_types]
+    files = [candidate for candidate in objects if type(candidate) in file_types]
     # After a warm start, the standard streams are frozen, and so missing from `objects`.
-    for file in [sys.stdout, sys.stderr, *files, sys.__stdout__, sys.__stderr__]:
+    streams: list[Any] = [sys.stdout, sys.stderr, *files, sys.__stdout__, sys.__stderr__]
+    for file in streams:
         with contextlib.suppress(Exception):
             file.flush()
     os._exit(1)
