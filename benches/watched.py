@@ -87,6 +87,7 @@ class WatchedProgram:
         self.ranks = ranks
         self.launchers: list[subprocess.Popen[bytes]] = []
         (folder / "begun").touch()
+        (folder / "output").touch()
 
     def launch(self, command: Sequence[str]) -> subprocess.Popen[bytes]:
         with open(self.folder / "output", "ab") as output:

@@ -53,6 +53,11 @@ class HostCluster(ReplicatedCluster):
         wait_until("a leader", self.leader)
         for _ in range(hosts):
             self.add_host()
+        # An elastic command would start on the first worker alone.
+        wait_until("the workers", lambda: self.count_workers() == hosts)
+
+    def count_workers(self) -> int:
+        return len(self.run_json_lines("workers"))
 
     def add_host(self) -> None:
         """Starts a worker with a new name, so that it inherits nothing from a lost one."""
