@@ -27,13 +27,16 @@ impl SmallDisk {
         is_mounted.then(|| Self(folder.to_owned()))
     }
 
+    pub fn free_bytes(&self) -> u64 {
+        let stat = nix::sys::statvfs::statvfs(&self.0).expect("a file system");
+        stat.blocks_available() as u64 * stat.fragment_size() as u64
+    }
+
     /// Creates a file that leaves only `bytes_to_leave` bytes free, and returns its path.
     pub fn fill(&self, bytes_to_leave: u64) -> PathBuf {
         let path = self.0.join("filler");
-        let stat = nix::sys::statvfs::statvfs(&self.0).expect("a file system");
-        let free_bytes = stat.blocks_available() as u64 * stat.fragment_size() as u64;
-        let bytes =
-            vec![0; usize::try_from(free_bytes.saturating_sub(bytes_to_leave)).expect("fits")];
+        let size = self.free_bytes().saturating_sub(bytes_to_leave);
+        let bytes = vec![0; usize::try_from(size).expect("fits")];
 
         // The write may fail because a job is writing at the same time. The disk is full either
         // way.

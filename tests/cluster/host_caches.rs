@@ -113,7 +113,8 @@ fn the_package_cache_stays_within_its_limit_and_leaves_the_user_cache_alone() {
 #[test]
 fn a_full_disk_evicts_unused_entries_of_any_kind() {
     let folder = &*new_scratch_dir();
-    let Some(disk) = SmallDisk::mount(&folder.join("cache"), 32 << 20) else { return };
+    let disk_bytes = 32 << 20;
+    let Some(disk) = SmallDisk::mount(&folder.join("cache"), disk_bytes) else { return };
     let host = TestHost::start(folder, "cache_size = '1GiB'");
     if !host.can_build_images() {
         return;
@@ -129,7 +130,10 @@ fn a_full_disk_evicts_unused_entries_of_any_kind() {
     assert!(!host.use_package(1, &[]), "another failure evicts nothing");
 
     let filler = disk.fill(0);
-    eventually("the idle worker makes room", || (host.cached_kib() < 8 << 10).then_some(()));
+    // The worker stops evicting when a tenth of the disk is free.
+    eventually("the idle worker makes room", || {
+        (disk.free_bytes() >= disk_bytes / 10).then_some(())
+    });
     assert!(filler.exists());
 }
 
