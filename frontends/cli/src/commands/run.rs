@@ -2,7 +2,7 @@
 
 mod file;
 mod git;
-mod python_flags;
+mod site_bypass;
 mod spec;
 
 use std::io::{self, IsTerminal, Write};
@@ -24,7 +24,7 @@ use tokio_stream::StreamExt;
 use worker::Executor;
 
 pub use self::file::{args_from_file, args_from_table, take_command};
-use self::python_flags::find_isolating_flag;
+use self::site_bypass::{SiteBypass, find_site_bypass};
 use self::spec::build_spec;
 pub(super) use self::spec::read_secret;
 pub(super) use self::spec::{active_shell_variables, encrypt_secrets, shell_variables};
@@ -130,14 +130,20 @@ pub async fn run(global: &GlobalArgs, args: &RunArgs, resume: bool) -> Result<()
 
 fn warn_if_recovery_is_bypassed(args: &RunArgs) {
     // The environments that emulate AWS images load the cluster's code in any case.
-    if args.recover
-        && args.image.is_none()
-        && let Some(flag) = find_isolating_flag(&args.command)
-    {
-        eprintln!(
-            "warning: --recover has no effect under `python -{flag}`, so a restart would train from the beginning; remove -{flag}"
-        );
+    if !args.recover || args.image.is_some() {
+        return;
     }
+
+    let (cause, remedy) = match find_site_bypass(&args.command) {
+        None => return,
+        Some(SiteBypass::Flag(flag)) => (format!("python -{flag}"), format!("remove -{flag}")),
+        Some(SiteBypass::ReplacedPath(assignment)) => {
+            (assignment, "append `:$PYTHONPATH` in the script, or use --env instead".to_owned())
+        }
+    };
+    eprintln!(
+        "warning: --recover has no effect under `{cause}`, so a restart would train from the beginning; {remedy}"
+    );
 }
 
 /// A command and its named secrets, which are not encrypted yet.

@@ -1,0 +1,154 @@
+//! Finds what keeps a command's Python from loading the cluster's `sitecustomize.py`: an isolating
+//! flag, or a `PYTHONPATH` that replaces the worker's.
+
+use std::fs::File;
+use std::io::Read;
+use std::path::Path;
+
+const SHELLS: [&str; 4] = ["sh", "bash", "dash", "zsh"];
+/// Only this much of a script is searched.
+const MAX_SCRIPT_BYTES: u64 = 1 << 20;
+const ISOLATING_FLAGS: &str = "IES";
+/// Flags whose value is the rest of the argument, or else the next argument.
+const FLAGS_WITH_VALUE: &str = "WX";
+/// Flags after which all arguments belong to the program.
+const FINAL_FLAGS: &str = "cm-";
+
+#[derive(Debug, PartialEq)]
+pub(super) enum SiteBypass {
+    /// The letter of Python's `-I`, `-E` or `-S`.
+    Flag(char),
+    /// An assignment that drops the previous `PYTHONPATH`.
+    ReplacedPath(String),
+}
+
+/// Searches `command`, and the shell script that it runs, if any.
+pub(super) fn find_site_bypass(command: &[String]) -> Option<SiteBypass> {
+    let bypass_in_script = read_script(command).and_then(|script| find_in_script(&script));
+    bypass_in_script.or_else(|| find_in_words(command))
+}
+
+/// Returns the text of the shell script that `command` runs.
+fn read_script(command: &[String]) -> Option<String> {
+    let (program, arguments) = command.split_first()?;
+    if !is_shell(program) {
+        let text = read_start(program)?;
+        let interpreter = text.strip_prefix("#!")?.lines().next()?;
+        return interpreter.split_whitespace().any(is_shell).then_some(text);
+    }
+
+    // The first argument that is no flag is the script's path or, after `-c`, the script itself.
+    let script = arguments.iter().find(|argument| !argument.starts_with('-'))?;
+    Some(read_start(script).unwrap_or_else(|| script.clone()))
+}
+
+fn is_shell(program: &str) -> bool {
+    program.rsplit('/').next().is_some_and(|name| SHELLS.contains(&name))
+}
+
+fn read_start(path: &str) -> Option<String> {
+    // Reading a pipe would take its data away from the command.
+    if !Path::new(path).is_file() {
+        return None;
+    }
+
+    let mut bytes = Vec::new();
+    File::open(path).ok()?.take(MAX_SCRIPT_BYTES).read_to_end(&mut bytes).ok()?;
+    Some(String::from_utf8_lossy(&bytes).into_owned())
+}
+
+fn find_in_script(script: &str) -> Option<SiteBypass> {
+    let joined_script = script.replace("\\\n", " ");
+    joined_script.lines().filter_map(shlex::split).find_map(|words| find_in_words(&words))
+}
+
+fn find_in_words(words: &[String]) -> Option<SiteBypass> {
+    words.iter().enumerate().find_map(|(position, word)| match word.strip_prefix("PYTHONPATH=") {
+        Some(value) if !value.contains("PYTHONPATH") => {
+            Some(SiteBypass::ReplacedPath(word.trim_end_matches(';').to_owned()))
+        }
+        _ => find_isolating_flag(&words[position..]).map(SiteBypass::Flag),
+    })
+}
+
+/// Returns the letter of `-I`, `-E` or `-S`, if `command` starts Python with such a flag.
+fn find_isolating_flag(command: &[String]) -> Option<char> {
+    let (program, arguments) = command.split_first()?;
+    let version = program.rsplit('/').next()?.strip_prefix("python")?;
+    if !version.chars().all(|it| it.is_ascii_digit() || it == '.') {
+        return None;
+    }
+
+    let mut arguments = arguments.iter();
+    loop {
+        let mut flags = arguments.next()?.strip_prefix('-').filter(|it| !it.is_empty())?.chars();
+        while let Some(flag) = flags.next() {
+            if ISOLATING_FLAGS.contains(flag) {
+                return Some(flag);
+            }
+            if FINAL_FLAGS.contains(flag) {
+                return None;
+            }
+            if FLAGS_WITH_VALUE.contains(flag) {
+                if flags.as_str().is_empty() {
+                    arguments.next();
+                }
+                break;
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_flags_of_the_interpreter_count() {
+        let cases = [
+            ("python -I train.py", Some('I')),
+            ("/venv/bin/python3.12 -uE train.py", Some('E')),
+            ("python -W ignore -X dev -S train.py", Some('S')),
+            ("python -Wignore::ImportWarning train.py", None),
+            ("python -u train.py -I", None),
+            ("python -m Inference -E", None),
+            ("pythonista -I", None),
+            ("python", None),
+        ];
+        for (command, expected) in cases {
+            let arguments = Vec::from_iter(command.split(' ').map(str::to_owned));
+            assert_eq!(find_site_bypass(&arguments), expected.map(SiteBypass::Flag), "{command}");
+        }
+    }
+
+    #[test]
+    fn a_shell_script_is_searched_however_it_is_started() {
+        let replaced = |text: &str| Some(SiteBypass::ReplacedPath(text.to_owned()));
+        let cases = [
+            ("export PYTHONPATH=.\npython train.py", replaced("PYTHONPATH=.")),
+            ("PYTHONPATH=\"$PWD/src\"; python train.py", replaced("PYTHONPATH=$PWD/src")),
+            ("exec python \\\n  -I train.py", Some(SiteBypass::Flag('I'))),
+            ("export PYTHONPATH=\"src${PYTHONPATH:+:$PYTHONPATH}\"\npython train.py", None),
+            ("# export PYTHONPATH=.\npython train.py # not python -I", None),
+        ];
+        let folder = tempfile::tempdir().expect("a folder");
+        let path = folder.path().join("train").display().to_string();
+
+        for (script, expected) in cases {
+            std::fs::write(&path, format!("#!/usr/bin/env bash\n{script}\n")).expect("written");
+            for command in [&[&*path][..], &["/bin/bash", "-e", &path], &["sh", "-c", script]] {
+                let words = Vec::from_iter(command.iter().map(|word| (*word).to_owned()));
+                assert_eq!(find_site_bypass(&words), expected, "{command:?}: {script}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_python_script_is_not_read_as_a_shell_script() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let path = folder.path().join("train").display().to_string();
+        std::fs::write(&path, "#!/usr/bin/env python3\nPYTHONPATH='src'\n").expect("written");
+
+        assert_eq!(find_site_bypass(&[path]), None);
+    }
+}
