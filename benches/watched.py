@@ -87,6 +87,7 @@ class WatchedProgram:
         self.ranks = ranks
         self.launchers: list[subprocess.Popen[bytes]] = []
         (folder / "begun").touch()
+        # A failure report reads the output, even if nothing was launched.
         (folder / "output").touch()
 
     def launch(self, command: Sequence[str]) -> subprocess.Popen[bytes]:

@@ -53,7 +53,7 @@ class HostCluster(ReplicatedCluster):
         wait_until("a leader", self.leader)
         for _ in range(hosts):
             self.add_host()
-        # An elastic command would start on the first worker alone.
+        # Otherwise an elastic command would start on the first worker alone.
         wait_until("the workers", lambda: self.count_workers() == hosts)
 
     def count_workers(self) -> int:

@@ -129,20 +129,24 @@ pub async fn run(global: &GlobalArgs, args: &RunArgs, resume: bool) -> Result<()
 }
 
 fn warn_if_recovery_is_bypassed(args: &RunArgs) {
+    if !args.recover {
+        return;
+    }
     // The environments that emulate AWS images load the cluster's code in any case.
-    if !args.recover || args.image.is_some() {
+    if args.image.is_some() {
         return;
     }
 
     let (cause, remedy) = match find_site_bypass(&args.command) {
         None => return,
-        Some(SiteBypass::Flag(flag)) => (format!("python -{flag}"), format!("remove -{flag}")),
-        Some(SiteBypass::ReplacedPath(assignment)) => {
-            (assignment, "append `:$PYTHONPATH` in the script, or use --env instead".to_owned())
-        }
+        Some(SiteBypass::Flag(flag)) => (format!("`python -{flag}`"), format!("remove -{flag}")),
+        Some(SiteBypass::ReplacedPath) => (
+            "a replaced PYTHONPATH".to_owned(),
+            "set it with --env PYTHONPATH=... instead".to_owned(),
+        ),
     };
     eprintln!(
-        "warning: --recover has no effect under `{cause}`, so a restart would train from the beginning; {remedy}"
+        "warning: if the training runs under {cause}, --recover has no effect and a restart trains from the beginning; {remedy}"
     );
 }
 

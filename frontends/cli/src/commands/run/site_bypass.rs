@@ -19,34 +19,48 @@ pub(super) enum SiteBypass {
     /// The letter of Python's `-I`, `-E` or `-S`.
     Flag(char),
     /// An assignment that drops the previous `PYTHONPATH`.
-    ReplacedPath(String),
+    ReplacedPath,
 }
 
-/// Searches `command`, and the shell script that it runs, if any.
+/// Searches `command`, and the shell script that it runs, if any. This is a text search, so it can
+/// miss a bypass, or find one that applies to another program than the training.
 pub(super) fn find_site_bypass(command: &[String]) -> Option<SiteBypass> {
-    let bypass_in_script = read_script(command).and_then(|script| find_in_script(&script));
+    let bypass_in_script = read_script(command).and_then(|text| find_in_script(&text));
     bypass_in_script.or_else(|| find_in_words(command))
 }
 
 /// Returns the text of the shell script that `command` runs.
 fn read_script(command: &[String]) -> Option<String> {
-    let (program, arguments) = command.split_first()?;
-    if !is_shell(program) {
-        let text = read_start(program)?;
+    let Some(shell_position) = command.iter().position(|word| is_shell(word)) else {
+        let text = read_file_prefix(command.first()?)?;
         let interpreter = text.strip_prefix("#!")?.lines().next()?;
         return interpreter.split_whitespace().any(is_shell).then_some(text);
-    }
+    };
 
-    // The first argument that is no flag is the script's path or, after `-c`, the script itself.
-    let script = arguments.iter().find(|argument| !argument.starts_with('-'))?;
-    Some(read_start(script).unwrap_or_else(|| script.clone()))
+    let mut is_inline = false;
+    let mut arguments = command[shell_position + 1..].iter();
+    while let Some(argument) = arguments.next() {
+        match argument.strip_prefix(['-', '+']) {
+            None if is_inline => return Some(argument.clone()),
+            None => return read_file_prefix(argument),
+            Some(flags) if flags.starts_with('-') => {}
+            Some(flags) => {
+                is_inline |= flags.contains('c');
+                // `-o` takes a value, as in `-euo pipefail`.
+                if flags.ends_with(['o', 'O']) {
+                    arguments.next();
+                }
+            }
+        }
+    }
+    None
 }
 
 fn is_shell(program: &str) -> bool {
     program.rsplit('/').next().is_some_and(|name| SHELLS.contains(&name))
 }
 
-fn read_start(path: &str) -> Option<String> {
+fn read_file_prefix(path: &str) -> Option<String> {
     // Reading a pipe would take its data away from the command.
     if !Path::new(path).is_file() {
         return None;
@@ -58,17 +72,20 @@ fn read_start(path: &str) -> Option<String> {
 }
 
 fn find_in_script(script: &str) -> Option<SiteBypass> {
-    let joined_script = script.replace("\\\n", " ");
-    joined_script.lines().filter_map(shlex::split).find_map(|words| find_in_words(&words))
+    let joined_lines = script.replace("\\\n", " ");
+    let spaced_commands = joined_lines.replace(';', " ; ");
+    spaced_commands.lines().filter_map(shlex::split).find_map(|words| find_in_words(&words))
 }
 
 fn find_in_words(words: &[String]) -> Option<SiteBypass> {
-    words.iter().enumerate().find_map(|(position, word)| match word.strip_prefix("PYTHONPATH=") {
-        Some(value) if !value.contains("PYTHONPATH") => {
-            Some(SiteBypass::ReplacedPath(word.trim_end_matches(';').to_owned()))
-        }
-        _ => find_isolating_flag(&words[position..]).map(SiteBypass::Flag),
-    })
+    // All words count, because a value such as `$(dirname $0):$PYTHONPATH` is split at its space.
+    let keeps_path =
+        words.iter().any(|word| word.contains("$PYTHONPATH") || word.contains("${PYTHONPATH"));
+    if !keeps_path && words.iter().any(|word| word.starts_with("PYTHONPATH=")) {
+        return Some(SiteBypass::ReplacedPath);
+    }
+
+    (0..words.len()).find_map(|start| find_isolating_flag(&words[start..])).map(SiteBypass::Flag)
 }
 
 /// Returns the letter of `-I`, `-E` or `-S`, if `command` starts Python with such a flag.
@@ -122,13 +139,13 @@ mod tests {
     }
 
     #[test]
-    fn a_shell_script_is_searched_however_it_is_started() {
-        let replaced = |text: &str| Some(SiteBypass::ReplacedPath(text.to_owned()));
+    fn script_files_and_inline_scripts_are_searched() {
         let cases = [
-            ("export PYTHONPATH=.\npython train.py", replaced("PYTHONPATH=.")),
-            ("PYTHONPATH=\"$PWD/src\"; python train.py", replaced("PYTHONPATH=$PWD/src")),
+            ("export PYTHONPATH=.\npython train.py", Some(SiteBypass::ReplacedPath)),
+            ("cd src;PYTHONPATH=\"$EXTRA_PYTHONPATH\" python a.py", Some(SiteBypass::ReplacedPath)),
             ("exec python \\\n  -I train.py", Some(SiteBypass::Flag('I'))),
             ("export PYTHONPATH=\"src${PYTHONPATH:+:$PYTHONPATH}\"\npython train.py", None),
+            ("export PYTHONPATH=$(dirname $0):$PYTHONPATH\npython train.py", None),
             ("# export PYTHONPATH=.\npython train.py # not python -I", None),
         ];
         let folder = tempfile::tempdir().expect("a folder");
@@ -136,7 +153,13 @@ mod tests {
 
         for (script, expected) in cases {
             std::fs::write(&path, format!("#!/usr/bin/env bash\n{script}\n")).expect("written");
-            for command in [&[&*path][..], &["/bin/bash", "-e", &path], &["sh", "-c", script]] {
+            let commands: [&[&str]; 4] = [
+                &[&path],
+                &["/bin/bash", "--norc", "-euo", "pipefail", &path],
+                &["uv", "run", "bash", "+x", &path],
+                &["sh", "-ec", script],
+            ];
+            for command in commands {
                 let words = Vec::from_iter(command.iter().map(|word| (*word).to_owned()));
                 assert_eq!(find_site_bypass(&words), expected, "{command:?}: {script}");
             }
