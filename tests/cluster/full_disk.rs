@@ -1,6 +1,7 @@
 //! Tests a store on a full disk: committed checkpoints stay intact, the error names the cause, and
 //! the job resumes once space is freed. The tests need root to mount a small file system.
 
+use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -27,12 +28,12 @@ impl SmallDisk {
         is_mounted.then(|| Self(folder.to_owned()))
     }
 
-    pub fn free_bytes(&self) -> u64 {
+    fn free_bytes(&self) -> u64 {
         let stat = nix::sys::statvfs::statvfs(&self.0).expect("a file system");
         stat.blocks_available() as u64 * stat.fragment_size() as u64
     }
 
-    /// Creates a file that leaves only `bytes_to_leave` bytes free, and returns its path.
+    /// Creates or extends a file so that it leaves only `bytes_to_leave` bytes free, and returns its path.
     pub fn fill(&self, bytes_to_leave: u64) -> PathBuf {
         let path = self.0.join("filler");
         let size = self.free_bytes().saturating_sub(bytes_to_leave);
@@ -40,7 +41,8 @@ impl SmallDisk {
 
         // The write may fail because a job is writing at the same time. The disk is full either
         // way.
-        match std::fs::write(&path, bytes) {
+        let file = std::fs::File::options().create(true).append(true).open(&path);
+        match file.and_then(|mut file| file.write_all(&bytes)) {
             Err(error) if error.kind() == std::io::ErrorKind::StorageFull => {}
             result => result.expect("written"),
         }

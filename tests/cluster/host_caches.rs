@@ -113,8 +113,7 @@ fn the_package_cache_stays_within_its_limit_and_leaves_the_user_cache_alone() {
 #[test]
 fn a_full_disk_evicts_unused_entries_of_any_kind() {
     let folder = &*new_scratch_dir();
-    let disk_bytes = 32 << 20;
-    let Some(disk) = SmallDisk::mount(&folder.join("cache"), disk_bytes) else { return };
+    let Some(disk) = SmallDisk::mount(&folder.join("cache"), 32 << 20) else { return };
     let host = TestHost::start(folder, "cache_size = '1GiB'");
     if !host.can_build_images() {
         return;
@@ -130,9 +129,14 @@ fn a_full_disk_evicts_unused_entries_of_any_kind() {
     assert!(!host.use_package(1, &[]), "another failure evicts nothing");
 
     let filler = disk.fill(0);
-    // The worker stops evicting when a tenth of the disk is free.
+    // The worker stops evicting when a tenth of the disk is free, so the disk is filled again until
+    // the large entry has to go too.
     eventually("the idle worker makes room", || {
-        (disk.free_bytes() >= disk_bytes / 10).then_some(())
+        let is_evicted = host.cached_kib() < 8 << 10;
+        if !is_evicted {
+            disk.fill(0);
+        }
+        is_evicted.then_some(())
     });
     assert!(filler.exists());
 }
