@@ -4,7 +4,7 @@
 //! The worker passes an [`ExecPlan`] on standard input, so that no secret appears in a command
 //! line.
 
-mod arguments;
+pub(crate) mod arguments;
 pub(crate) mod build;
 mod cache;
 mod channels;

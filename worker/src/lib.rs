@@ -39,6 +39,7 @@ pub use api::terminal::strip_escapes;
 pub use binary::copy::{add_binary_to_code, binary_build_id, is_burn_program};
 pub use binary::header::is_binary;
 pub use error::WorkerError;
+pub use exec::arguments::{is_shell, shell_script_index};
 pub use exec::{
     DownloadReport, ExecError, Executor, PythonSupport, check_python_support, download_packages,
     is_mpi, read_requirement_files, serve_channels, start_on_host,

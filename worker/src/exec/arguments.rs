@@ -49,6 +49,8 @@ fn unknown_names<'a>(argv: &'a [String], paths: &BTreeMap<String, String>) -> Ve
 }
 
 fn expand(argv: &[String], paths: &BTreeMap<String, String>) -> Vec<String> {
+    // The shell expands its script itself, and would treat special characters in an inserted path as
+    // code.
     let script = shell_script_index(argv);
     let arguments = argv.iter().enumerate();
     arguments
@@ -60,19 +62,21 @@ fn expand(argv: &[String], paths: &BTreeMap<String, String>) -> Vec<String> {
         .collect()
 }
 
-/// Returns the index of the script in `sh -c SCRIPT`. The shell expands that script itself, and
-/// would treat special characters in an inserted path as code.
-fn shell_script_index(argv: &[String]) -> Option<usize> {
-    let is_shell = |word: &String| {
-        Path::new(word).file_name().is_some_and(|name| SHELLS.iter().any(|shell| name == *shell))
-    };
+/// Returns whether `program` is the name or path of a shell.
+pub fn is_shell(program: &str) -> bool {
+    Path::new(program).file_name().is_some_and(|name| SHELLS.iter().any(|shell| name == *shell))
+}
+
+/// Returns the index of the script in `sh -c SCRIPT`.
+pub fn shell_script_index(argv: &[String]) -> Option<usize> {
     let is_command_option = |word: &String| {
         word.strip_prefix('-').is_some_and(|letters| {
             letters.contains('c') && letters.chars().all(|letter| letter.is_ascii_alphabetic())
         })
     };
 
-    let later_words = argv.iter().enumerate().skip(argv.iter().position(is_shell)? + 1);
+    let later_words =
+        argv.iter().enumerate().skip(argv.iter().position(|word| is_shell(word))? + 1);
     // Stop at the first word that looks like a script file. Any later `-c` is an argument of that
     // script.
     let mut shell_options = later_words.take_while(|(_, word)| !word.contains(['.', '/']));

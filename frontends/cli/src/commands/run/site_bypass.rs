@@ -5,7 +5,8 @@ use std::fs::File;
 use std::io::Read;
 use std::path::Path;
 
-const SHELLS: [&str; 4] = ["sh", "bash", "dash", "zsh"];
+use worker::{is_shell, shell_script_index};
+
 /// Only this much of a script is searched.
 const MAX_SCRIPT_BYTES: u64 = 1 << 20;
 const ISOLATING_FLAGS: &str = "IES";
@@ -31,33 +32,18 @@ pub(super) fn find_site_bypass(command: &[String]) -> Option<SiteBypass> {
 
 /// Returns the text of the shell script that `command` runs.
 fn read_script(command: &[String]) -> Option<String> {
-    let Some(shell_position) = command.iter().position(|word| is_shell(word)) else {
-        let text = read_file_prefix(command.first()?)?;
-        let interpreter = text.strip_prefix("#!")?.lines().next()?;
-        return interpreter.split_whitespace().any(is_shell).then_some(text);
-    };
-
-    let mut is_inline = false;
-    let mut arguments = command[shell_position + 1..].iter();
-    while let Some(argument) = arguments.next() {
-        match argument.strip_prefix(['-', '+']) {
-            None if is_inline => return Some(argument.clone()),
-            None => return read_file_prefix(argument),
-            Some(flags) if flags.starts_with('-') => {}
-            Some(flags) => {
-                is_inline |= flags.contains('c');
-                // `-o` takes a value, as in `-euo pipefail`.
-                if flags.ends_with(['o', 'O']) {
-                    arguments.next();
-                }
-            }
-        }
+    if let Some(index) = shell_script_index(command) {
+        return command.get(index).cloned();
     }
-    None
-}
 
-fn is_shell(program: &str) -> bool {
-    program.rsplit('/').next().is_some_and(|name| SHELLS.contains(&name))
+    // The shell's flags and their values are not files, so the first file is the script.
+    if let Some(shell_position) = command.iter().position(|word| is_shell(word)) {
+        return command[shell_position + 1..].iter().find_map(|word| read_file_prefix(word));
+    }
+
+    let text = read_file_prefix(command.first()?)?;
+    let interpreter = text.strip_prefix("#!")?.lines().next()?;
+    interpreter.split_whitespace().any(is_shell).then_some(text)
 }
 
 fn read_file_prefix(path: &str) -> Option<String> {
