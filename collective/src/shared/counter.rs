@@ -1,9 +1,15 @@
 //! A counter in shared memory. One rank advances it, and others wait for it: they spin, then sleep.
 //!
+//! The counters alone order all access to windows, slots and headers, also on CPUs with weak memory
+//! ordering such as Arm. `advance` is a release store, and `has_reached` is an acquire load. A rank
+//! that sees a new count therefore sees all that the owner wrote before. The owner's earlier reads
+//! have finished too, so the rank may overwrite what the owner has read. The futex orders nothing:
+//! callers check `has_reached` after every sleep.
+//!
 //! To sleep, a process waits in a Linux futex on the counter. It registers as a sleeper, and then
 //! checks the counter one last time. The owner advances the counter, and then checks for sleepers.
 //! Both use sequentially consistent fences, so at least one sees the other's write, and no wake-up
-//! is lost.
+//! is lost. `sleepers` publishes no data, so these fences are all the ordering that it needs.
 //!
 //! A process that is killed while it sleeps stays registered, which only causes unnecessary
 //! wake-ups.

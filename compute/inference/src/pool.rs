@@ -4,6 +4,10 @@
 //! claims one task at a time. A region finishes as soon as its tasks do, so it does not wait for
 //! idle threads that are asleep or descheduled. Computing a token takes many regions. Threads spin
 //! between them, and sleep when there is no work.
+//!
+//! Every atomic access is sequentially consistent, which also suffices on Arm. A thread that claims
+//! a task sees the region's inputs, and the caller sees all outputs once no task is unfinished.
+//! Sleeping needs the single order: each side writes one atomic, and then reads the other's.
 
 #![allow(unsafe_code, reason = "the threads borrow the caller's task")]
 
