@@ -1,0 +1,1 @@
+"""The host matrix, which tests Cohort in a virtual machine. Start with `matrix.py`."""
