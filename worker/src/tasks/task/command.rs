@@ -309,7 +309,11 @@ fn classify_exit(
         _ => ExitOutcome::Failed,
     };
 
+    // Check this before reading the generation, because a spare may be joining one right now.
+    if live_state.is_spare.load(Ordering::Acquire) {
+        return None;
+    }
+
     let is_replaceable = link.is_some_and(|link| link.is_replaceable());
-    let exit_info = ProcessExit { generation: live_state.generation(), outcome, is_replaceable };
-    (!live_state.is_spare.load(Ordering::Relaxed)).then_some(exit_info)
+    Some(ProcessExit { generation: live_state.generation(), outcome, is_replaceable })
 }

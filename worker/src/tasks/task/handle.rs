@@ -28,6 +28,10 @@ pub(crate) const STOP_TIMEOUT_REASON: &str = "it did not stop in time";
 
 /// The current state of a task's process. The generation and rank are the most recently assigned
 /// ones, and may differ from those at startup.
+///
+/// Only `is_spare` publishes other fields, so it is read first, with acquire ordering. The rest can
+/// be relaxed: the process learns of a new assignment through a channel, which orders its reports
+/// after these stores.
 pub(super) struct LiveTaskState {
     /// Zero until the process starts.
     pid: AtomicU32,
@@ -142,7 +146,8 @@ impl TaskHandle {
         self.live_state.generation.store(assignment.generation.0, Ordering::Relaxed);
         self.live_state.rank.store(assignment.rank.0, Ordering::Relaxed);
         self.live_state.world_size.store(assignment.world_size, Ordering::Relaxed);
-        self.live_state.is_spare.store(false, Ordering::Relaxed);
+        // A thread that sees that the spare has joined must also see its generation.
+        self.live_state.is_spare.store(false, Ordering::Release);
         self.live_state.stop_requested.store(
             self.is_kill_requested() || self.eviction_reason.get().is_some(),
             Ordering::Relaxed,
@@ -151,7 +156,7 @@ impl TaskHandle {
 
     /// Returns whether the task belongs to a generation before `generation`. Spares never do.
     pub(crate) fn is_older_than(&self, generation: Generation) -> bool {
-        self.generation() < generation && !self.live_state.is_spare.load(Ordering::Relaxed)
+        !self.live_state.is_spare.load(Ordering::Acquire) && self.generation() < generation
     }
 
     /// Forwards an order. A rank is killed if it does not read its orders or does not stop in time.
