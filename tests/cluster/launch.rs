@@ -156,6 +156,8 @@ fn a_kubernetes_api_server_accepts_the_manifests() {
     let worker = &pod(1)["containers"][0];
     assert_eq!(worker["securityContext"]["appArmorProfile"]["type"], "Unconfined");
     assert_eq!(worker["resources"]["limits"]["nvidia.com/gpu"], "1");
+    assert_eq!(worker["env"][1], serde_json::json!({ "name": "COHORT_OWN_CGROUP", "value": "1" }));
+    assert_eq!(pod(1)["volumes"][0]["projected"]["defaultMode"], 0o440);
 
     let config = resources["items"][2]["data"]["cluster.toml"].as_str().expect("a text");
     let config: api::config::ClusterConfig = toml::from_str(config).expect("valid");

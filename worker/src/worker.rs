@@ -159,6 +159,7 @@ impl Worker {
             CacheCleaner::start(&folders.cache("images"), &options.dir, config.worker.cache_size)
                 .map_err(thread_error)?;
 
+        crate::host::cgroup::claim_container_cgroup();
         let fences = ProjectFences::new(&config.worker, Arc::clone(&folders));
         let inspector = HostInspector::new(&options, store, fences.isolation.clone());
         let ledger = Arc::new(Ledger::new());

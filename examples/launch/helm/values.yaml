@@ -25,6 +25,10 @@ gpus: 0
 # `cluster roles on --strict` needs privileged workers. These see all GPUs of their node, so no two get the same node.
 privileged: false
 
+# A worker limits each task with a cgroup below its container's. If it is not privileged, it uses its capability SYS_ADMIN
+# to remount the container's own cgroup writable. With `true` it does not: one job can then kill its whole pod.
+readOnlyCgroups: false
+
 # A secret with the files of `cluster certs --workers cohort-worker-0,cohort-worker-1`. The workers then do not get the token.
 workerIdentities: ""
 

@@ -1,16 +1,19 @@
 //! Reads this process's cgroup limits, and creates a cgroup for each task that has limits.
 //!
 //! A worker creates groups only under one that it may manage: a group that systemd delegated to its
-//! service (`Delegate=yes`), or the root group, which a container often has. Other groups may be
-//! writable, but another process manages them. Memory and CPU are checked separately, because
-//! cgroup v1 can put them in different groups.
+//! service (`Delegate=yes`), the root group, which a container often has, or a group that it was
+//! told is its own ([`container`]). Other groups may be writable, but another process manages them.
+//! Memory and CPU are checked separately, because cgroup v1 can put them in different groups.
 //!
 //! Limits are set before the task starts. The spawning thread then moves the process, and any
 //! children it already has, into the group.
 
+mod container;
 mod current;
 mod filter;
 mod project;
+mod remedy;
+mod systemd;
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -28,9 +31,11 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tracing::warn;
 
+pub(crate) use self::container::claim_container_cgroup;
 use self::current::{Cgroup, Controller, CurrentCgroup, WORKER_LEAF_GROUP};
 pub(crate) use self::current::{available_memory, memory_limit};
 pub(crate) use self::project::{ProjectGroup, max_processes};
+pub(crate) use self::remedy::remedy;
 use crate::tasks::strays::process_group_members;
 
 /// The period over which the kernel accounts CPU time, in microseconds. The value is the kernel's
@@ -124,9 +129,10 @@ impl ControlGroups {
             let parents =
                 ParentGroups { memory: find(Controller::Memory), cpu: find(Controller::Cpu) };
 
-            let hint = "set Delegate=yes in the systemd service of the worker";
+            let hint = remedy();
             if parents.memory.is_none() {
                 warn!(
+                    risk = remedy::memory_risk(),
                     hint,
                     "no control group limits the memory of tasks: the worker monitors it instead"
                 );
@@ -144,6 +150,8 @@ impl ControlGroups {
         task: &TaskId,
         resources: &GrantedResources,
     ) -> io::Result<TaskGroup> {
+        container::disable_group_oom_kill();
+
         let mut group = TaskGroup::default();
         if resources.memory.is_some() || resources.cpus.is_some() {
             let name =
@@ -195,9 +203,15 @@ fn limit_memory(group: &Cgroup, limit: ByteSize) -> io::Result<()> {
 
 fn limit_cpus(group: &Cgroup, cpus: f64) -> io::Result<()> {
     let quota = (cpus * PERIOD_US).round().max(MIN_QUOTA_US);
-    match group.is_unified {
-        true => write_control_file(&group.folder, "cpu.max", &format!("{quota} {PERIOD_US}")),
-        false => write_control_file(&group.folder, "cpu.cfs_quota_us", &quota.to_string()),
+    if group.is_unified {
+        return write_control_file(&group.folder, "cpu.max", &format!("{quota} {PERIOD_US}"));
+    }
+
+    match write_control_file(&group.folder, "cpu.cfs_quota_us", &quota.to_string()) {
+        // Version 1 rejects a quota above that of an enclosing group, such as a pod's. The lower
+        // quota then applies.
+        Err(error) if error.kind() == io::ErrorKind::InvalidInput => Ok(()),
+        result => result,
     }
 }
 
@@ -393,6 +407,26 @@ mod tests {
 
         assert!(!child.wait().expect("a child").success());
         assert_eq!((moved_pids, kind.expect("a type").trim()), ([pid].into(), "domain"));
+    }
+
+    #[test]
+    fn cpu_limit_may_exceed_that_of_the_enclosing_group() {
+        let groups = ControlGroups::open("quota-test");
+        let Some(parent) = groups.parents().cpu.clone() else {
+            return eprintln!("SKIPPED: no control groups can be created here");
+        };
+
+        let mut created = TaskGroup::default();
+        let pod = created.create_child(&parent, "cohort-quota-test-pod").expect("creates");
+        if pod.is_unified {
+            enable_controller(&pod.folder, Controller::Cpu).expect("enabled");
+        }
+        let task = created.create_child(&pod, "task").expect("creates");
+        let result = limit_cpus(&pod, 0.5).and_then(|()| limit_cpus(&task, 1.0));
+        remove_group(&task.folder);
+        remove_group(&pod.folder);
+
+        result.expect("the pod's lower limit applies");
     }
 
     #[test]

@@ -193,6 +193,11 @@ spec:
           command: [cluster, worker]
           env:
             - { name: COHORT_CONFIG, value: /etc/cohort/cluster.toml }
+            {{- if .Values.readOnlyCgroups }}
+            {{- else }}
+            # The worker gives each task a cgroup below the container's, which it remounts writable if necessary.
+            - { name: COHORT_OWN_CGROUP, value: "1" }
+            {{- end }}
             {{- if .Values.workerIdentities }}
             - { name: POD, valueFrom: { fieldRef: { fieldPath: metadata.name } } }
             {{- end }}

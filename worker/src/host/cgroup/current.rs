@@ -6,6 +6,8 @@ use std::path::{Path, PathBuf};
 use api::units::ByteSize;
 use nix::unistd::{AccessFlags, access};
 
+use super::{container, systemd};
+
 /// The group that the worker moves itself into. In cgroup v2, a group that holds processes cannot
 /// have children with limits.
 pub(super) const WORKER_LEAF_GROUP: &str = "cohort-worker";
@@ -90,27 +92,42 @@ impl CurrentCgroup {
         None
     }
 
+    /// Returns the path under the mount point of the group in which the worker was started.
+    fn start_path(&self) -> &Path {
+        let leaf_parent = self.path.parent().filter(|_| self.path.ends_with(WORKER_LEAF_GROUP));
+        leaf_parent.unwrap_or(&self.path)
+    }
+
     /// Returns the folder of the group in which the worker was started.
     pub(super) fn folder(&self) -> PathBuf {
-        let leaf_parent = self.path.parent().filter(|_| self.path.ends_with(WORKER_LEAF_GROUP));
-        self.mount.join(leaf_parent.unwrap_or(&self.path))
+        self.mount.join(self.start_path())
+    }
+
+    /// Returns whether the mount shows only the worker's group, and that is not the host's root.
+    pub(super) fn is_container_mount(&self) -> bool {
+        let is_host_root = if self.is_unified {
+            !self.mount.join("cgroup.type").exists()
+        } else {
+            self.mount.join("release_agent").exists()
+        };
+        self.folder() == self.mount && !is_host_root
+    }
+
+    /// Returns whether a user's own systemd created the group.
+    pub(super) fn is_under_user_manager(&self) -> bool {
+        systemd::is_under_user_manager(self.start_path())
     }
 
     /// Returns the group if the worker may create groups under it.
     pub(super) fn into_delegated(self) -> Option<Cgroup> {
         let folder = self.folder();
-        let is_manageable = folder == self.mount || is_delegated(&folder);
-        let is_writable = access(&folder, AccessFlags::W_OK).is_ok();
-        (is_manageable && is_writable).then_some(Cgroup { folder, is_unified: self.is_unified })
-    }
-}
+        access(&folder, AccessFlags::W_OK).ok()?;
 
-/// Returns whether systemd has delegated a group: <https://systemd.io/CGROUP_DELEGATION>.
-fn is_delegated(folder: &Path) -> bool {
-    ["user.delegate", "trusted.delegate"].iter().any(|name| {
-        let mut value = [0; 1];
-        rustix::fs::getxattr(folder, *name, &mut value).is_ok_and(|_| value == *b"1")
-    })
+        let is_manageable = folder == self.mount
+            || container::owns_cgroup()
+            || systemd::is_delegated(&folder, self.start_path());
+        is_manageable.then_some(Cgroup { folder, is_unified: self.is_unified })
+    }
 }
 
 /// Returns this process's enclosing cgroups that have a memory limit.
@@ -147,4 +164,44 @@ pub(super) fn memory_usage(folder: &Path) -> u64 {
     let read_stat =
         |v1_key: &str, v2_key: &str| value(v1_key).or_else(|| value(v2_key)).unwrap_or(0);
     read_stat("total_rss", "anon") + read_stat("total_shmem", "shmem")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_mount_of_the_containers_own_group_may_be_remounted() {
+        const V2: &str = "/ /cgroup ro - cgroup2 cgroup rw";
+        const V1_HOST: &str = "/ /cgroup ro - cgroup cgroup rw,memory";
+        const V1_POD: &str = "/pod/a /cgroup ro - cgroup cgroup rw,memory";
+        // The mount, the process's group, a file at the mount point, and the expected result.
+        let cases = [
+            (V2, "0::/", "cgroup.type", true),
+            (V2, "0::/cohort-worker", "cgroup.type", true),
+            (V2, "0::/", "cgroup.procs", false),
+            (V2, "0::/pod/a", "cgroup.procs", false),
+            (V2, "0::/pod/a", "cgroup.type", false),
+            (V1_POD, "4:memory:/pod/a", "tasks", true),
+            (V1_HOST, "4:memory:/", "release_agent", false),
+            (V1_HOST, "4:memory:/pod/a", "release_agent", false),
+        ];
+
+        for (mount, membership, file, expected) in cases {
+            let temp_dir = tempfile::tempdir().expect("a folder");
+            let root = temp_dir.path();
+            let write = |path: &str, text: &str| {
+                let path = root.join(path);
+                fs::create_dir_all(path.with_file_name("")).expect("created");
+                fs::write(path, text).expect("written");
+            };
+            write("proc/self/mountinfo", &format!("30 23 0:26 {mount}"));
+            write("proc/self/cgroup", membership);
+            write("cgroup/cgroup.controllers", "cpu memory");
+            write(&format!("cgroup/{file}"), "");
+
+            let cgroup = CurrentCgroup::find(root, Controller::Memory).expect("a group");
+            assert_eq!(cgroup.is_container_mount(), expected, "{mount}, {membership}, {file}");
+        }
+    }
 }
