@@ -244,7 +244,9 @@ impl FindingCollector {
 
         for file in &host.world_readable_files {
             let detail = format!("every user of the host can read `{}`", file.display());
-            self.add(CheckKind::Secrets, Warning, host_name, &detail, "run `chmod 600` on it");
+            let advice = "run `chmod 600` on it; if it is on a read-only Kubernetes volume, set \
+                          `defaultMode: 288` for that volume instead";
+            self.add(CheckKind::Secrets, Warning, host_name, &detail, advice);
         }
 
         let uri = &host.store_uri;
