@@ -314,7 +314,8 @@ impl Coordinator {
         let audit_log = AuditLog::new(store.clone(), raft.clone(), is_active);
 
         let term_options = TermOptions {
-            issues_store_keys: !config.store.s3.role.is_empty(),
+            store_policy_dialect: (!config.store.s3.role.is_empty())
+                .then(|| store::sts::PolicyDialect::from_config(&config.store.s3)),
             store_uri: config.store_uri(),
             audit: audit.clone(),
             audit_log: audit_log.clone(),

@@ -24,6 +24,7 @@ use gate::{AccessError, AccessGate};
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use store::sts::PolicyDialect;
 use store::{SigningKeys, access_scope, sts};
 
 /// Labels a grant's signature, so that it is valid for nothing else. Also the action name in the
@@ -115,6 +116,7 @@ fn task_policy(tenant: &Tenant, store_uri: &str, mut keys: AccessList, data: Acc
 }
 
 fn is_policy_too_large(
+    dialect: &PolicyDialect,
     tenant: &Tenant,
     store_uri: &str,
     task: &TaskId,
@@ -122,18 +124,19 @@ fn is_policy_too_large(
 ) -> bool {
     let keys = access_scope::task_store_keys(task, assignment);
     let data = access_scope::task_data_uris(assignment);
-    task_policy(tenant, store_uri, keys, data).to_string().len() > sts::MAX_POLICY_BYTES
+    !dialect.has_room_for(&task_policy(tenant, store_uri, keys, data))
 }
 
 /// Withholds the folder of prepared data from a rank whose session policy has no room for it. The
 /// rank then prepares its data alone, instead of getting no credentials at all.
 pub(crate) fn fit_policy_limit(
+    dialect: &PolicyDialect,
     tenant: &Tenant,
     store_uri: &str,
     task: &TaskId,
     assignment: &mut Assignment,
 ) {
-    if is_policy_too_large(tenant, store_uri, task, assignment)
+    if is_policy_too_large(dialect, tenant, store_uri, task, assignment)
         && let Assignment::Train(train) = assignment
     {
         tracing::warn!(%task, "prepared data are not shared: the project has too many buckets");
@@ -345,6 +348,7 @@ mod tests {
 
     #[test]
     fn prepared_folder_is_withheld_only_if_the_policy_has_no_room_for_it() {
+        let dialect = PolicyDialect::Aws { partition: "aws-cn".into() };
         let store_uri = "s3://b/c";
         let workload = "gpt".parse().expect("a name");
         let task = TaskId { workload, generation: api::Generation(1), rank: api::Rank(0) };
@@ -352,9 +356,9 @@ mod tests {
         let without_folder = rank_assignment(None);
 
         let mut tenant = Tenant { project: "vision".into(), ..Tenant::default() };
-        while !is_policy_too_large(&tenant, store_uri, &task, &with_folder) {
+        while !is_policy_too_large(&dialect, &tenant, store_uri, &task, &with_folder) {
             let mut assignment = with_folder.clone();
-            fit_policy_limit(&tenant, store_uri, &task, &mut assignment);
+            fit_policy_limit(&dialect, &tenant, store_uri, &task, &mut assignment);
             assert_eq!(assignment, with_folder);
 
             let bucket = format!("bucket-{}", tenant.buckets.len());
@@ -362,8 +366,8 @@ mod tests {
         }
 
         let mut assignment = with_folder;
-        fit_policy_limit(&tenant, store_uri, &task, &mut assignment);
+        fit_policy_limit(&dialect, &tenant, store_uri, &task, &mut assignment);
         assert_eq!(assignment, without_folder);
-        assert!(!is_policy_too_large(&tenant, store_uri, &task, &assignment));
+        assert!(!is_policy_too_large(&dialect, &tenant, store_uri, &task, &assignment));
     }
 }

@@ -127,8 +127,8 @@ pub(crate) struct TermOptions {
     pub(crate) handlers: TaskHandlers,
     pub(crate) audit: api::audit::AuditSink,
     pub(crate) audit_log: AuditLog,
-    /// Whether tasks get short-lived keys for the store.
-    pub(crate) issues_store_keys: bool,
+    /// Set if tasks get short-lived keys for the store.
+    pub(crate) store_policy_dialect: Option<store::sts::PolicyDialect>,
     pub(crate) store_uri: String,
     /// The URL at which user programs reach this coordinator's HTTP port.
     pub(crate) http: crate::http::HttpUrl,

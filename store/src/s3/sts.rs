@@ -4,6 +4,7 @@
 //! Sources: the AWS IAM documentation on `AssumeRole` and session policies, and MinIO's STS
 //! documentation.
 
+mod dialect;
 mod error;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,6 +20,7 @@ use ring::digest::{SHA256, digest};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
+pub use self::dialect::PolicyDialect;
 pub use self::error::IssueError;
 use super::settings::{
     STS_VARIABLE, aws_endpoint, check_endpoint, is_aws_endpoint, load_ca_bundle, non_empty,
@@ -33,7 +35,7 @@ pub const CREDENTIALS_PATH: &str = "/store-keys";
 /// The longest session that AWS allows for role chaining.
 const SESSION_SECONDS: u32 = 3_600;
 /// The session policy size limit of both AWS and MinIO.
-pub const MAX_POLICY_BYTES: usize = 2_048;
+const MAX_POLICY_BYTES: usize = 2_048;
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
@@ -82,6 +84,8 @@ fn project_prefixes(scope: &AccessScope, store_uri: &str, task_uris: &[String]) 
 
 /// Builds a task's session policy. It grants the project's prefixes, and the store `keys`, given as
 /// `(key, is_writable)` pairs. `task_uris` are the URIs in the task's spec.
+///
+/// [`issue_credentials`] adapts the policy to the server's [`PolicyDialect`].
 pub fn session_policy(
     scope: &AccessScope,
     store_uri: &str,
@@ -181,7 +185,7 @@ pub async fn issue_credentials(
     policy: Option<&Value>,
 ) -> Result<Value, IssueError> {
     let config = &store.s3;
-    let policy = policy.map(Value::to_string);
+    let policy = policy.map(|policy| PolicyDialect::from_config(config).encode(policy));
     if let Some(oversized_policy) = policy.as_ref().filter(|it| it.len() > MAX_POLICY_BYTES) {
         return Err(IssueError::PolicyTooLarge { bytes: oversized_policy.len() });
     }

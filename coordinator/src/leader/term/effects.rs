@@ -147,8 +147,16 @@ impl LeaderTerm {
 
             let keys = self.options.raft.keys();
             let created_ms = workload.map_or(0, |it| it.status.submitted_ms);
-            if let Some(tenant) = tenant.as_mut().filter(|_| self.options.issues_store_keys) {
-                store_keys::fit_policy_limit(tenant, &self.options.store_uri, task, assignment);
+            if let Some(tenant) = tenant.as_mut()
+                && let Some(dialect) = &self.options.store_policy_dialect
+            {
+                store_keys::fit_policy_limit(
+                    dialect,
+                    tenant,
+                    &self.options.store_uri,
+                    task,
+                    assignment,
+                );
                 let name = handle.claim.as_ref().map(|claim| &claim.worker);
                 tenant.grant = store_keys::sign_grant(keys, task, assignment, name);
             }
