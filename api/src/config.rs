@@ -285,10 +285,14 @@ impl ClusterConfig {
         let google_credentials =
             std::env::var_os("GOOGLE_APPLICATION_CREDENTIALS").map(PathBuf::from);
 
+        let google_files = google_credentials.iter().chain([&store.gcs.credentials_file]);
+        let subject_tokens = Vec::from_iter(google_files.filter_map(|it| subject_token_file(it)));
+
         let paths = [&cluster.dir, &cluster.token_file, &self.tls.key, &store.encryption.key_file];
         let paths = paths.into_iter().chain(&ca_key).chain(&google_credentials);
         let previous_tokens = previous_tokens_dir(&cluster.token_file);
         let paths = paths.chain([&store.gcs.credentials_file, &previous_tokens]);
+        let paths = paths.chain(&subject_tokens);
 
         // This also drops unset paths, because `absolute` fails for an empty path.
         let paths = paths.filter_map(|path| std::path::absolute(path).ok());
@@ -311,12 +315,31 @@ impl ClusterConfig {
     }
 }
 
+/// Returns the token file that a Google credentials file names for identity federation. Anyone who
+/// can read that token can get the cluster's access.
+fn subject_token_file(credentials_file: &Path) -> Option<PathBuf> {
+    let content = std::fs::read(credentials_file).ok()?;
+    let credentials: serde_json::Value = serde_json::from_slice(&content).ok()?;
+    let account = credentials.get("source_credentials").unwrap_or(&credentials);
+    account["credential_source"]["file"].as_str().map(PathBuf::from)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::ids::NodeId;
     use crate::price::Market;
     use crate::units::{ByteSize, TimeSpan};
+
+    #[test]
+    fn the_token_of_a_federated_google_identity_is_secret() {
+        let file = tempfile::NamedTempFile::new().expect("a file");
+        std::fs::write(&file, r#"{"credential_source": {"file": "/run/token"}}"#).expect("written");
+
+        let mut config = ClusterConfig::default();
+        config.store.gcs.credentials_file = file.path().to_owned();
+        assert!(config.secret_paths().contains(&PathBuf::from("/run/token")));
+    }
 
     #[test]
     fn the_shipped_file_parses_to_the_defaults() {

@@ -1,12 +1,15 @@
 //! Configures Google Cloud Storage from cluster.toml, falling back to the sources that Google's
 //! client libraries use.
 
+mod token_exchange;
+
 use std::path::Path;
 use std::sync::Arc;
 
 use api::config::{GcsSection, StoreSection};
 use object_store::gcp::{GcpCredential, GoogleCloudStorageBuilder};
 
+use self::token_exchange::TokenExchange;
 use super::broker_tokens::BrokerTokenProvider;
 use super::{CloudBackend, EnvLookup, check_offline};
 use crate::error::{StoreError, StoreLocation};
@@ -24,7 +27,7 @@ const METADATA_VARIABLE: &str = "GCE_METADATA_HOST";
 /// How requests are authorised.
 #[derive(Debug, PartialEq)]
 enum Credentials {
-    /// A file with a service account key or user credentials.
+    /// A file with a service account key, a login, or the settings of a token exchange.
     File(String),
     /// No credentials, which is how Google's libraries talk to an emulator.
     Anonymous,
@@ -58,7 +61,10 @@ pub(super) fn open(
                 to_credential: |bearer| GcpCredential { bearer },
             }))
         }
-        Credentials::File(file) => builder.with_application_credentials(file),
+        Credentials::File(file) => match TokenExchange::from_file(&file)? {
+            Some(exchange) => builder.with_credentials(Arc::new(exchange)),
+            None => builder.with_application_credentials(file),
+        },
         Credentials::Instance if env_var(METADATA_VARIABLE).is_some() => builder,
         Credentials::Instance => {
             check_offline("Google's metadata server", "gcs", METADATA_VARIABLE)?;
