@@ -27,6 +27,7 @@ use batch_delete::BatchDeleteStore;
 pub(crate) use brokered::BrokerS3Credentials;
 pub use brokered::resolve_s3_config;
 use credentials::S3CredentialProvider;
+pub use settings::aws_endpoint;
 use settings::{
     CredentialConfig, METADATA_VARIABLE, S3Settings, STS_VARIABLE, bucket_location, load_ca_bundle,
     resolve_settings, server_url,

@@ -46,7 +46,7 @@ pub fn client_variables(
     let (key, secret) = match store_credentials(store).filter(|_| clients_use_s3_directly(store)) {
         Some((key, secret)) => {
             let s3_url = match s3.endpoint.as_str() {
-                "" => format!("https://s3.{region}.amazonaws.com"),
+                "" => store::aws_endpoint(region),
                 endpoint => endpoint.to_owned(),
             };
             variables.push(("AWS_ENDPOINT_URL_S3", s3_url));

@@ -12,7 +12,7 @@ pub(crate) mod file_list;
 pub(crate) mod files;
 pub(crate) mod listing;
 pub(crate) mod local_names;
-mod progress;
+pub(crate) mod progress;
 pub(crate) mod reader;
 pub(crate) mod request;
 pub(crate) mod select;

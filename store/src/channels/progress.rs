@@ -24,7 +24,8 @@ pub(super) fn listing_printer(channel: &str) -> impl Fn(usize) + Sync {
     }
 }
 
-fn is_line_due(started_at: Instant, last_printed_at: Instant) -> bool {
+/// Returns whether a download should print its next progress line.
+pub fn is_line_due(started_at: Instant, last_printed_at: Instant) -> bool {
     let interval = MIN_PROGRESS_INTERVAL.max(started_at.elapsed() / PROGRESS_BACKOFF_DIVISOR);
     last_printed_at.elapsed() >= interval
 }
@@ -70,7 +71,7 @@ fn format_thousands(number: usize) -> String {
 }
 
 /// Formats progress like `1.2 of 4.0 GiB`.
-fn format_byte_progress(done_bytes: u64, total_bytes: u64) -> String {
+pub fn format_byte_progress(done_bytes: u64, total_bytes: u64) -> String {
     let units = [("GiB", 1u64 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)];
     match units.into_iter().find(|(_, size)| total_bytes >= *size) {
         Some((unit, size)) => {

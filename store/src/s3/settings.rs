@@ -128,7 +128,8 @@ pub(super) fn server_url(settings: &S3Settings) -> String {
     settings.endpoint.clone().unwrap_or_else(|| aws_endpoint(&settings.region))
 }
 
-pub(super) fn aws_endpoint(region: &str) -> String {
+/// Returns the URL of AWS's S3 service in a region.
+pub fn aws_endpoint(region: &str) -> String {
     let china_suffix = if region.starts_with("cn-") { ".cn" } else { "" };
     format!("https://s3.{region}.amazonaws.com{china_suffix}")
 }

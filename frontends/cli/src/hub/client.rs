@@ -77,12 +77,8 @@ fn seconds_to_wait<'a>(header: impl Fn(&str) -> Option<&'a str>, now_ms: u64) ->
     };
     let quotas = header("ratelimit").unwrap_or_default().split(',').filter_map(quota_wait);
 
-    let retry_after = header("retry-after").map(str::trim).and_then(|text| {
-        text.parse::<u64>().ok().or_else(|| {
-            let time = jiff::fmt::rfc2822::parse(text).ok()?.timestamp().as_second();
-            Some(u64::try_from(time).ok()?.saturating_sub(now_ms / 1000))
-        })
-    });
+    let retry_after =
+        header("retry-after").and_then(|text| store::retry_after_seconds(text, now_ms));
     quotas.chain(retry_after).max()
 }
 
