@@ -4,6 +4,7 @@ Usage: python -m cohort.skips REPORT ALLOWED, with a JUnit report of nextest or 
 """
 
 import os
+import subprocess
 import sys
 import tomllib
 from pathlib import Path
@@ -31,14 +32,28 @@ def find_skipped_tests(report: str) -> dict[str, str]:
     }
 
 
+def find_accepted_reasons(conditions: dict[str, str], folder: Path) -> list[str]:
+    """Returns the reasons that any test may give on this host: those whose shell command succeeds."""
+    return [
+        reason
+        for reason, command in conditions.items()
+        if subprocess.call(["sh", "-c", command], cwd=folder, stderr=subprocess.DEVNULL) == 0
+    ]
+
+
 def main(report: Path, allowlist: Path, in_ci: bool) -> int:
     """Prints the skipped tests, and returns the exit code."""
     reasons = tomllib.loads(allowlist.read_text())
+    accepted_reasons = find_accepted_reasons(reasons.pop("accepted-if", {}), allowlist.parent)
     skipped_tests = find_skipped_tests(report.read_text())
     for name, line in skipped_tests.items():
         print(f"{name}: {line}")
 
-    unexplained = [name for name in skipped_tests if not reasons.get(name)]
+    unexplained = [
+        name
+        for name, line in skipped_tests.items()
+        if not reasons.get(name) and not any(reason in line for reason in accepted_reasons)
+    ]
     if in_ci and unexplained:
         print(f"error: install what these tests need, or give the reason in {allowlist}:")
         print(*unexplained, sep="\n")

@@ -1,7 +1,9 @@
 """Tests the check that fails CI when a test is skipped without an allowed reason."""
 
+import os
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 
@@ -22,6 +24,9 @@ JUNIT_REPORT = """<testsuites><testsuite>
         ('hides = "needs root"', True, 0),
         ('hides = ""', True, 1),
         ('runs = "needs root"', True, 1),
+        ('accepted-if."no sshd" = "test -f allowed"', True, 0),
+        ('accepted-if."no sshd" = "false"', True, 1),
+        ('accepted-if."needs root" = "true"', True, 1),
     ],
 )
 def test_a_skip_fails_in_ci_unless_it_has_a_reason(tmp_path, capsys, allowed, in_ci, code):
@@ -29,6 +34,35 @@ def test_a_skip_fails_in_ci_unless_it_has_a_reason(tmp_path, capsys, allowed, in
     (tmp_path / "allowed").write_text(allowed)
     assert skips.main(tmp_path / "report", tmp_path / "allowed", in_ci) == code
     assert capsys.readouterr().out.startswith("hides: SKIPPED: no sshd\n")
+
+
+@pytest.mark.parametrize(
+    ("user_id", "has_namespaces", "reason", "code"),
+    [
+        (0, False, "needs root", 1),
+        (0, False, "needs user namespaces", 1),
+        (1000, True, "needs root", 0),
+        (1000, True, "needs user namespaces", 1),
+        (1000, False, "needs user namespaces", 0),
+    ],
+)
+def test_ci_accepts_a_missing_permission_only_from_a_user_who_lacks_it(
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    user_id: int,
+    has_namespaces: bool,
+    reason: str,
+    code: int,
+) -> None:
+    mock_programs = {"id": f"echo {user_id}", "unshare": "true" if has_namespaces else "false"}
+    for name, script in mock_programs.items():
+        (tmp_path / name).write_text(f"#!/bin/sh\n{script}\n")
+        (tmp_path / name).chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
+
+    (tmp_path / "report").write_text(JUNIT_REPORT.replace("no sshd", f"this test {reason}"))
+    allowlist = Path(__file__).parents[2] / "tests/skips.toml"
+    assert skips.main(tmp_path / "report", allowlist, in_ci=True) == code
 
 
 def test_a_report_without_captured_output_is_rejected():

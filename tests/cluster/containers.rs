@@ -9,6 +9,7 @@ use std::process::Command;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
+use crate::common::host::lacks_user_namespaces;
 use crate::common::{
     self, CommandOutput, build_cli_command, cluster_up_with_slots, eventually, fetch_job_status,
     invoke_cli, new_scratch_dir, run,
@@ -125,6 +126,10 @@ pub fn write_image_layout(folder: &Path) -> PathBuf {
 
 #[test]
 fn an_image_runs_without_a_container_runtime() {
+    if lacks_user_namespaces() {
+        return;
+    }
+
     let folder = &*new_scratch_dir();
     if !compile_test_binary(folder) {
         return eprintln!("SKIPPED: images: `cc -static` does not work here");
@@ -236,6 +241,10 @@ fn an_unprivileged_user_runs_images() {
 
 #[test]
 fn podman_provides_images_by_name() {
+    if lacks_user_namespaces() {
+        return;
+    }
+
     let folder = &*new_scratch_dir();
     let podman = |args: &[&str]| {
         let output = Command::new("podman").args(args).current_dir(folder).output();
@@ -269,6 +278,10 @@ fn podman_provides_images_by_name() {
 
 #[test]
 fn projects_store_images_and_workers_pull_them() {
+    if lacks_user_namespaces() {
+        return;
+    }
+
     let Some(python) = crate::sagemaker::find_python("COHORT_MOTO_SERVER") else { return };
     let folder = &*new_scratch_dir();
     if !compile_test_binary(folder) {

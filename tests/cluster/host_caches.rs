@@ -5,6 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use crate::common::host::lacks_user_namespaces;
 use crate::common::{
     CommandOutput, RunningProcess, build_cli_command, eventually, new_scratch_dir, repo_path, run,
 };
@@ -40,7 +41,7 @@ impl TestHost {
         if !is_compiled {
             eprintln!("SKIPPED: images: `cc -static` does not work here");
         }
-        is_compiled
+        is_compiled && !lacks_user_namespaces()
     }
 
     /// Writes the given version of the test package and the test image.

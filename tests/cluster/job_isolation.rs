@@ -8,6 +8,7 @@ use std::path::Path;
 
 use nix::unistd::geteuid;
 
+use crate::common::host::lacks_user_namespaces;
 use crate::common::{
     CommandOutput, build_cli_command, cluster_up, cluster_up_with_config, eventually, invoke_cli,
     invoke_cli_ok, new_scratch_dir, run, write_small_job,
@@ -260,6 +261,13 @@ fn assert_network_isolation(dir: &Path) {
 
 #[test]
 fn network_isolation_needs_no_roles() {
+    if lacks_user_namespaces() {
+        return;
+    }
+    if fs::File::open("/dev/net/tun").is_err() {
+        return eprintln!("SKIPPED: this test needs root, or access to /dev/net/tun");
+    }
+
     let folder = new_scratch_dir();
     let dir = folder.join("cluster");
     let cluster = cluster_up(&dir, &[]);

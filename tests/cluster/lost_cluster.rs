@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use serde_json::Value;
 
+use crate::common::host::lacks_user_namespaces;
 use crate::common::{
     CommandOutput, RunningProcess, assert_no_file_contains, assert_output_contains,
     build_cli_command, cluster_up_with_config, eventually, fetch_job_status, flip_a_byte,
@@ -467,17 +468,14 @@ until grep -q 'is not mounted: mount it' log; do kill -0 $!; sleep 0.1; done
 test ! -e store/clusters; mount --bind disk store; wait $!
 grep -rqx weights disk/jobs"#;
 
-    let unshare = || {
-        let mut command = std::process::Command::new("unshare");
-        command.args(["--map-root-user", "--mount"]);
-        command
-    };
-    if !unshare().arg("true").status().is_ok_and(|status| status.success()) {
-        return eprintln!("SKIPPED: this user cannot create a mount namespace");
+    if lacks_user_namespaces() {
+        return;
     }
 
     let folder = &*new_scratch_dir();
     fs::write(folder.join("store.toml"), store_config(folder)).expect("written");
     let binary = crate::common::binary_under_test();
-    run(unshare().args(["sh", "-c", SCRIPT]).arg(binary).current_dir(folder)).expect_code(0);
+    let mut unshare = std::process::Command::new("unshare");
+    unshare.args(["--map-root-user", "--mount", "sh", "-c", SCRIPT]).arg(binary);
+    run(unshare.current_dir(folder)).expect_code(0);
 }

@@ -2,11 +2,16 @@
 
 use std::process::Command;
 
+use crate::common::host::lacks_user_namespaces;
 use crate::common::{cluster_up_with_slots, new_scratch_dir, repo_path, submit, write_small_job};
 use crate::sagemaker::{find_python, run_client_script};
 
 #[test]
 fn models_are_loaded_on_demand_and_unloaded_within_limits() {
+    if lacks_user_namespaces() {
+        return;
+    }
+
     let Some(python) = find_python("COHORT_MOTO_SERVER") else { return };
     let folder = &*new_scratch_dir();
 

@@ -36,7 +36,7 @@ impl LinkedNamespace {
         let name = format!("cohort-{id}");
         let link = format!("co{id}");
         if let Err(error) = run_ip(&format!("netns add {name}")) {
-            eprintln!("SKIPPED: a cut network: cannot create a network namespace: {error}");
+            eprintln!("SKIPPED: cannot create a network namespace, which needs root: {error}");
             return None;
         }
 

@@ -3,21 +3,20 @@
 
 use std::process::Command;
 
+use crate::common::host::lacks_user_namespaces;
 use crate::common::{CommandOutput, new_scratch_dir, repo_path, run};
 use crate::sagemaker::find_python;
 
 /// Runs a script with the `cluster` binary and `arguments`. Returns `None` if the host does not
-/// allow network namespaces.
+/// allow user namespaces.
 fn run_isolated(script: &str, arguments: &[&str]) -> Option<CommandOutput> {
-    let mut command = Command::new("python3");
-    command.arg("-B").arg(repo_path(script)).arg(env!("CARGO_BIN_EXE_cluster"));
-    let output = run(command.args(arguments));
-
-    if output.stderr.starts_with("unshare: ") {
-        eprintln!("SKIPPED: a network with only loopback: {}", output.stderr);
+    if lacks_user_namespaces() {
         return None;
     }
-    Some(output.expect_code(0))
+
+    let mut command = Command::new("python3");
+    command.arg("-B").arg(repo_path(script)).arg(env!("CARGO_BIN_EXE_cluster"));
+    Some(run(command.args(arguments)).expect_code(0))
 }
 
 /// Runs a test case of `offline.py`, which makes its own assertions.

@@ -5,6 +5,7 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 
+use crate::common::host::lacks_user_namespaces;
 use crate::common::{
     self, build_cli_command, cluster_up_with_slots, eventually, fetch_job_status, invoke_cli_json,
     new_scratch_dir, roles, run, spawn_cli,
@@ -392,14 +393,8 @@ fn a_script_for_sagemaker_runs_unchanged() {
         return eprintln!("SKIPPED: a scikit-learn script: COHORT_TEST_PYTHON is not set");
     }
 
-    // Probe the host directly rather than through Cohort, so that a Cohort bug fails the test
-    // instead of skipping it.
-    let can_unshare = |options: &[&str]| {
-        let probe = Command::new("unshare").args(options).args(["--mount", "true"]).output();
-        probe.is_ok_and(|probe| probe.status.success())
-    };
-    if !can_unshare(&[]) && !can_unshare(&["--map-root-user"]) {
-        return eprintln!("SKIPPED: a script for SageMaker: this host allows no private mounts");
+    if lacks_user_namespaces() {
+        return;
     }
 
     let folder = &*new_scratch_dir();

@@ -8,6 +8,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use crate::common::host::lacks_user_namespaces;
 use crate::common::{
     self, cluster_up_with_slots, invoke_cli_json, moto, new_scratch_dir, repo_path, run,
 };
@@ -253,6 +254,10 @@ fn runs_appear_in_experiments_and_search_and_trigger_debugger_rules() {
 
 #[test]
 fn sagemaker_pipeline_branches_waits_deploys_and_uses_its_cache() {
+    if lacks_user_namespaces() {
+        return;
+    }
+
     run_boto3_scripts("pipelines");
 }
 
@@ -498,6 +503,10 @@ print("still there", len(sagemaker.s3.S3Downloader.list(source)))
 
 #[test]
 fn a_processing_job_runs_on_several_instances() {
+    if lacks_user_namespaces() {
+        return;
+    }
+
     let Some(python) = find_python("COHORT_TEST_SAGEMAKER") else { return };
     let temp_dir = &*new_scratch_dir();
     let cluster_dir = temp_dir.join("c");

@@ -5,6 +5,7 @@
 
 #![allow(dead_code, reason = "each test file uses its own part")]
 
+pub mod host;
 pub mod moto;
 pub mod network;
 pub mod roles;
@@ -132,7 +133,8 @@ pub fn build_cli_command(cluster_path: &Path, args: &[&str]) -> Command {
     if matches!(args, ["run", ..] | ["--json", "run", ..]) {
         // Use an empty folder, because `cluster run` uploads the code in the current folder to the
         // store.
-        let empty_dir = std::env::temp_dir().join("cohort-tests-empty");
+        let user = nix::unistd::geteuid();
+        let empty_dir = std::env::temp_dir().join(format!("cohort-tests-empty-{user}"));
         std::fs::create_dir_all(&empty_dir).expect("a folder");
         command.current_dir(empty_dir);
     }

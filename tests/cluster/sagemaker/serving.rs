@@ -3,6 +3,7 @@
 use std::fs;
 
 use super::{find_python, run_client_script};
+use crate::common::host::lacks_user_namespaces;
 use crate::common::{cluster_up_with_slots, new_scratch_dir};
 use crate::containers;
 
@@ -22,6 +23,10 @@ for name in ("a", "b"):
 
 #[test]
 fn custom_images_serve_with_their_own_http_server() {
+    if lacks_user_namespaces() {
+        return;
+    }
+
     let Some(python) = find_python("COHORT_MOTO_SERVER") else { return };
     let temp_dir = &*new_scratch_dir();
     if !containers::compile_test_binary(temp_dir) {

@@ -2,6 +2,7 @@
 //! process, so they must leave the cluster running and use different resource names.
 
 use super::{build_client_command, find_python};
+use crate::common::host::lacks_user_namespaces;
 use crate::common::{
     RunningProcess, binary_under_test, cluster_up_with_slots, new_scratch_dir, repo_path,
 };
@@ -37,5 +38,9 @@ fn endpoints_match_across_boto3_and_cli_and_support_multiple_containers() {
 
 #[test]
 fn jobs_receive_data_report_interruptions_and_match_across_frontends() {
+    if lacks_user_namespaces() {
+        return;
+    }
+
     run_suite(&["fronts", "channels", "jobs", "tuning", "lineage"]);
 }

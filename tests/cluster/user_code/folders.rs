@@ -2,6 +2,7 @@
 
 use std::fs;
 
+use crate::common::host::lacks_user_namespaces;
 use crate::common::{
     build_cli_command, cluster_up_with_slots, eventually, invoke_cli, new_scratch_dir, repo_path,
     run,
@@ -77,6 +78,10 @@ fn symlinks_and_deletions_survive_a_restart_and_delete_cleans_up_the_worker() {
 
 #[test]
 fn each_instance_of_a_job_has_real_folders() {
+    if lacks_user_namespaces() {
+        return;
+    }
+
     let Some(python) = find_python("COHORT_MOTO_SERVER") else { return };
     let folder = new_scratch_dir();
     let dir = folder.join("c");

@@ -4,11 +4,16 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 
+use crate::common::host::lacks_user_namespaces;
 use crate::common::{build_cli_command, cluster_up_with_config, new_scratch_dir, repo_path, run};
 use crate::sagemaker::{find_python, run_client_script};
 
 #[test]
 fn images_start_as_on_sagemaker() {
+    if lacks_user_namespaces() {
+        return;
+    }
+
     let Some(python) = find_python("COHORT_MOTO_SERVER") else { return };
     let folder = &*new_scratch_dir();
     let path_string = |path: &std::path::Path| path.to_str().expect("UTF-8").to_owned();

@@ -7,6 +7,7 @@ use std::process::Command;
 
 use serde_json::Value;
 
+use crate::common::host::lacks_user_namespaces;
 use crate::common::moto::{self, MockS3Server};
 use crate::common::{
     CommandOutput, build_cli_command, cluster_up, cluster_up_with_slots, eventually, invoke_cli,
@@ -170,10 +171,12 @@ fn unprivileged_trials_do_not_copy_the_folder() {
 
 #[test]
 fn trials_warn_if_the_host_has_no_namespaces() {
+    if lacks_user_namespaces() {
+        return;
+    }
+
     if !can_run(NO_NAMESPACES, &["true"]) {
-        return eprintln!(
-            "SKIPPED: trials without namespaces: needs a user namespace to forbid them"
-        );
+        return eprintln!("SKIPPED: trials without namespaces: their limits are read-only here");
     }
     let logs = run_and_check_search(NO_NAMESPACES);
     assert!(logs.contains("this host does not allow an overlay of the working folder"), "{logs}");

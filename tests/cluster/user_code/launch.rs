@@ -4,6 +4,7 @@ use std::fs;
 
 use nix::sys::signal::Signal;
 
+use crate::common::host::lacks_user_namespaces;
 use crate::common::{
     self, eventually, free_ports, invoke_cli, invoke_cli_json, new_scratch_dir, run,
     send_http_request, spawn_cli,
@@ -107,6 +108,10 @@ fn a_process_finishes_saving_when_a_closing_terminal_sends_two_signals() {
 
 #[test]
 fn boto3_connects_over_tls_with_the_variables_from_cluster_env() {
+    if lacks_user_namespaces() {
+        return;
+    }
+
     let Ok(python) = std::env::var("COHORT_TEST_SAGEMAKER") else {
         return eprintln!("SKIPPED: boto3 with TLS: COHORT_TEST_SAGEMAKER is not set");
     };
@@ -140,8 +145,5 @@ fn boto3_connects_over_tls_with_the_variables_from_cluster_env() {
     unshare.args([env!("CARGO_BIN_EXE_cluster"), &python]).env("AWS_EC2_METADATA_DISABLED", "true");
 
     let output = run(unshare.current_dir(folder));
-    if output.stderr.starts_with("unshare: ") {
-        return eprintln!("SKIPPED: boto3 with TLS: {}", output.stderr);
-    }
     assert_eq!(output.expect_code(0).stdout, "https://127.0.0.1:7080\n[]\nreturned 404");
 }
