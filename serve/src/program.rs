@@ -83,7 +83,16 @@ impl UserProgram {
         // `cluster exec` writes the port to the pipe once it has fetched the model, image and
         // packages. The timeout starts only then.
         let startup_timeout = async {
-            let _ = port_sender.send(startup_pipe.read_u16().await);
+            let mut message = startup_pipe.read_u16().await;
+            while matches!(message, Ok(ReplicaSettings::IMAGE_PROGRESS)) {
+                if let Some(progress_sender) = &context.progress_sender {
+                    // If the channel is full, a report is pending anyway.
+                    let _ = progress_sender.try_send("fetching the image".to_owned());
+                }
+                message = startup_pipe.read_u16().await;
+            }
+
+            let _ = port_sender.send(message);
             match timeout_seconds {
                 Some(timeout_seconds) => {
                     tokio::time::sleep(Duration::from_secs(timeout_seconds)).await

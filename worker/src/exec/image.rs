@@ -7,8 +7,10 @@
 //! Sources: the OCI image specification, `image-layout.md` and `layer.md`, and Docker's image
 //! specification v1.2.
 
+mod downloads;
 pub(super) mod layer;
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::ErrorKind::{InvalidData, NotFound};
@@ -16,17 +18,17 @@ use std::io::{self, Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use api::spec::image::{
-    AWS_ACCOUNT_ID, Descriptor, ImageReference, MAX_BLOB_BYTES, Manifest, Platform,
-};
+use api::spec::image::{AWS_ACCOUNT_ID, Descriptor, ImageReference, Manifest, Platform};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use tar::Archive;
 
+use self::downloads::{LayerDownloads, downloads_folder};
 use self::layer::{apply_layer, decompress, normalize_path};
 use super::cache::{EntryRecipe, HostCache};
-use super::registry::{ClusterRegistryAccess, RegistryClient, digest_of};
+use super::registry::{ClusterRegistryAccess, REGISTRY_ERROR, RegistryClient, digest_of};
+use super::replica::report_image_progress;
 use super::subprocess::run;
 use super::{ExecError, file_error};
 
@@ -96,57 +98,23 @@ struct RootFs {
 impl Image {
     /// Unpacks the image if this host does not have it.
     pub(super) fn unpack(&self) -> Result<UnpackedImage, ExecError> {
-        let image_error = |problem| ExecError::Image { image: self.name.clone(), problem };
-        // Include the source error, because tar errors alone do not reveal a full disk.
-        let io_error = |error: io::Error| {
-            let inner = error.get_ref().and_then(|inner| inner.source());
-            image_error(inner.map_or(error.to_string(), |source| format!("{error}: {source}")))
-        };
-
-        let unpack_blobs = |blobs: BlobSource, contents: ImageContents| {
-            let unpack =
-                |folder: &Path| blobs.unpack(&contents, &self.name, folder).map_err(io_error);
-            self.ensure_cached(&api::hex(Sha256::digest(&contents.config)), unpack)
-        };
-        let unpack_from_tool = |(tool, id): (&str, String)| {
-            self.ensure_cached(&id, |folder| {
-                fs::create_dir_all(folder).map_err(file_error(folder))?;
-                let archive = folder.join("image.tar");
-                let mut save = Command::new(tool);
-                save.args(["save", "--output"]).arg(&archive).arg(&id);
-                run(save).map_err(image_error)?;
-
-                let result = BlobSource::open(&archive)
-                    .and_then(|it| it.unpack(&it.find_image()?, &self.name, folder));
-                let _ = fs::remove_file(&archive);
-                result.map_err(io_error)
-            })
-        };
+        let io_error = |error: io::Error| self.io_error(&error);
 
         let folder = if self.name.starts_with(['.', '/']) {
             let blobs = BlobSource::open(Path::new(&self.name)).map_err(io_error)?;
             let contents = blobs.find_image().map_err(io_error)?;
-            unpack_blobs(blobs, contents)?
+            self.ensure_cached(&contents.id(), |folder| {
+                blobs.unpack(&contents, &self.name, folder, |_| ()).map_err(io_error)
+            })?
         } else if self.digest.is_none()
             && let Some(local_image) =
                 CONTAINER_TOOLS.into_iter().find_map(|tool| find_local_image(tool, &self.name))
             && let Some(local_image) =
                 if self.should_refresh { self.pull_with_tool() } else { Some(local_image) }
         {
-            unpack_from_tool(local_image)?
+            self.unpack_from_tool(local_image)?
         } else {
-            let is_cluster_image =
-                self.digest.is_some() || self.name.starts_with(&format!("{AWS_ACCOUNT_ID}.dkr."));
-            match self.cache.write_with_eviction(|| self.find_in_registry(is_cluster_image)) {
-                Ok((registry, contents)) => unpack_blobs(BlobSource::Registry(registry), contents)?,
-                Err(error) if is_cluster_image || error.kind() == InvalidData => {
-                    return Err(io_error(error));
-                }
-                // podman or docker may have a mirror or a credential helper configured.
-                Err(error) => {
-                    unpack_from_tool(self.pull_with_tool().ok_or_else(|| io_error(error))?)?
-                }
-            }
+            self.unpack_from_registry()?
         };
 
         let path = folder.join(CONFIG_FILE);
@@ -154,6 +122,105 @@ impl Image {
         let document: ConfigDocument = parse_json(&text).map_err(io_error)?;
         let config = document.config.unwrap_or_default();
         Ok(UnpackedImage { files: folder.join(FILES_FOLDER), config, id: digest_of(&text) })
+    }
+
+    fn error(&self, problem: String) -> ExecError {
+        ExecError::Image { image: self.name.clone(), problem }
+    }
+
+    fn io_error(&self, error: &io::Error) -> ExecError {
+        // Include the source error, because tar errors alone do not reveal a full disk.
+        let source = error.get_ref().and_then(|inner| inner.source());
+        self.error(source.map_or(error.to_string(), |source| format!("{error}: {source}")))
+    }
+
+    /// Unpacks an image that podman or docker has on this host.
+    fn unpack_from_tool(&self, (tool, id): (&str, String)) -> Result<PathBuf, ExecError> {
+        self.ensure_cached(&id, |folder| {
+            fs::create_dir_all(folder).map_err(file_error(folder))?;
+            let archive = folder.join("image.tar");
+            let mut save = Command::new(tool);
+            save.args(["save", "--output"]).arg(&archive).arg(&id);
+            run(save).map_err(|problem| self.error(problem))?;
+
+            let result = BlobSource::open(&archive)
+                .and_then(|it| it.unpack(&it.find_image()?, &self.name, folder, |_| ()));
+            let _ = fs::remove_file(&archive);
+            result.map_err(|error| self.io_error(&error))
+        })
+    }
+
+    /// Downloads and unpacks the image. If an external registry fails, tries podman and docker,
+    /// which may have a mirror or a credential helper configured.
+    fn unpack_from_registry(&self) -> Result<PathBuf, ExecError> {
+        let is_cluster_image =
+            self.digest.is_some() || self.name.starts_with(&format!("{AWS_ACCOUNT_ID}.dkr."));
+        let fall_back_to_tool = |error: ExecError| {
+            let local_image = if is_cluster_image { None } else { self.pull_with_tool() };
+            self.unpack_from_tool(local_image.ok_or(error)?)
+        };
+
+        let found = self.cache.write_with_eviction(|| self.find_in_registry(is_cluster_image));
+        let (registry, contents) = match found {
+            Ok(found) => found,
+            Err(error) if error.kind() == InvalidData => return Err(self.io_error(&error)),
+            Err(error) => return fall_back_to_tool(self.io_error(&error)),
+        };
+
+        // The layers stay pinned between attempts, so that a full disk evicts other entries.
+        let pinned_downloads = Cell::new(None);
+        let has_registry_failed = Cell::new(false);
+        let download_and_unpack = |folder: &Path| {
+            contents.layer_hashes()?;
+            let downloads = LayerDownloads::open(downloads_folder(&self.cache, &contents.id()))?;
+            let result = downloads
+                .fetch(&registry, &contents.layers, &self.name)
+                .and_then(|()| self.unpack_downloads(&downloads, &contents, folder));
+
+            drop(pinned_downloads.take());
+            match result {
+                Ok(()) => downloads.delete(),
+                Err(_) => pinned_downloads.set(Some(downloads)),
+            }
+            result
+        };
+        let result = self.ensure_cached(&contents.id(), |folder| {
+            download_and_unpack(folder).map_err(|error: io::Error| {
+                has_registry_failed.set(error.kind() == REGISTRY_ERROR);
+                self.io_error(&error)
+            })
+        });
+
+        match result {
+            Err(error) if has_registry_failed.get() => {
+                let folder = fall_back_to_tool(error)?;
+                if let Some(downloads) = pinned_downloads.take() {
+                    downloads.delete();
+                }
+                Ok(folder)
+            }
+            result => result,
+        }
+    }
+
+    /// Unpacks downloaded layers. If the disk is short of space, deletes each one after its last
+    /// use. Otherwise they are kept, in case this process is killed.
+    fn unpack_downloads(
+        &self,
+        downloads: &LayerDownloads,
+        contents: &ImageContents,
+        folder: &Path,
+    ) -> io::Result<()> {
+        let keeps_layers = downloads.has_room_to_unpack();
+        let free_layer = |index: usize| {
+            let (name, _) = &contents.layers[index];
+            let is_used_again = contents.layers[index + 1..].iter().any(|(later, _)| later == name);
+            if !keeps_layers && !is_used_again {
+                let _ = fs::remove_file(downloads.folder.join(name));
+            }
+        };
+        BlobSource::Folder(downloads.folder.clone())
+            .unpack(contents, &self.name, folder, free_layer)
     }
 
     /// Returns the image's cache folder. Calls `unpack` to fill it if it is missing or damaged.
@@ -170,7 +237,12 @@ impl Image {
         let mut recipe = EntryRecipe::new(&unpack);
         recipe.is_usable = &has_valid_config;
         recipe.verifies_size = self.should_refresh;
-        self.cache.ensure_and_pin(id, &recipe)
+
+        let image_folder = self.cache.0.join(id);
+        let layers_folder = downloads_folder(&self.cache, id);
+        report_image_progress(&[&image_folder, &layers_folder], || {
+            self.cache.ensure_and_pin(id, &recipe)
+        })
     }
 
     /// Fetches the image's manifest and config. `is_cluster_image` means that only the cluster's
@@ -261,8 +333,6 @@ enum BlobSource {
     Folder(PathBuf),
     /// A tar file, with each blob's offset and length.
     Archive(PathBuf, BTreeMap<PathBuf, (u64, u64)>),
-    /// A registry, in which blobs are named by digest.
-    Registry(RegistryClient),
 }
 
 /// A layer's blob name and its size, which is 0 if unknown.
@@ -273,6 +343,35 @@ struct ImageContents {
     config: Vec<u8>,
     /// The layers, from bottom to top.
     layers: Vec<Layer>,
+}
+
+impl ImageContents {
+    /// Returns the image id, which names its cache entry.
+    fn id(&self) -> String {
+        api::hex(Sha256::digest(&self.config))
+    }
+
+    /// Returns the hash of each uncompressed layer. Fails if this host cannot use the image.
+    fn layer_hashes(&self) -> io::Result<Vec<String>> {
+        let document: ConfigDocument = parse_json(&self.config)?;
+        if document.architecture != host_architecture() {
+            return Err(io::Error::other(format!(
+                "it is for {}, but this host is {}",
+                document.architecture,
+                host_architecture()
+            )));
+        }
+
+        let hashes = document.rootfs.diff_ids;
+        if hashes.len() != self.layers.len() {
+            return Err(io::Error::other(format!(
+                "its config lists {} layers, but its manifest lists {}",
+                hashes.len(),
+                self.layers.len()
+            )));
+        }
+        Ok(hashes)
+    }
 }
 
 /// An entry in the `manifest.json` that `docker save` writes.
@@ -343,15 +442,10 @@ impl BlobSource {
         Ok(Self::Archive(path.to_owned(), blob_ranges))
     }
 
-    /// Opens a blob. `bytes` is its expected size, or 0 if unknown.
-    fn open_blob(&self, name: &Path, bytes: u64) -> io::Result<Box<dyn Read>> {
+    fn open_blob(&self, name: &Path) -> io::Result<Box<dyn Read>> {
         let missing_error =
             || io::Error::other(format!("not a container image: `{}` is missing", name.display()));
         match self {
-            Self::Registry(registry) => {
-                let max_bytes = if bytes == 0 { MAX_BLOB_BYTES } else { bytes };
-                Ok(Box::new(registry.download("blobs", &name.to_string_lossy(), max_bytes)?))
-            }
             Self::Folder(folder) => match File::open(folder.join(name)) {
                 Err(error) if error.kind() == NotFound => Err(missing_error()),
                 result => Ok(Box::new(result?)),
@@ -367,7 +461,7 @@ impl BlobSource {
 
     fn read_json_blob(&self, name: &Path) -> io::Result<Vec<u8>> {
         let mut text = Vec::new();
-        self.open_blob(name, 0)?.take(MAX_JSON_BYTES).read_to_end(&mut text)?;
+        self.open_blob(name)?.take(MAX_JSON_BYTES).read_to_end(&mut text)?;
         Ok(text)
     }
 
@@ -393,38 +487,25 @@ impl BlobSource {
         Ok(ImageContents { config: read(&config.digest)?, layers })
     }
 
-    fn unpack(&self, contents: &ImageContents, name: &str, folder: &Path) -> io::Result<()> {
-        let document: ConfigDocument = parse_json(&contents.config)?;
-        if document.architecture != host_architecture() {
-            return Err(io::Error::other(format!(
-                "it is for {}, but this host is {}",
-                document.architecture,
-                host_architecture()
-            )));
-        }
-
+    /// Unpacks the image into `folder`. Calls `on_applied` with the index of each finished layer.
+    fn unpack(
+        &self,
+        contents: &ImageContents,
+        name: &str,
+        folder: &Path,
+        on_applied: impl Fn(usize),
+    ) -> io::Result<()> {
+        let layer_hashes = contents.layer_hashes()?;
         let layer_count = contents.layers.len();
         let files = folder.join(FILES_FOLDER);
         fs::create_dir_all(&files)?;
 
-        let expected_layer_count = document.rootfs.diff_ids.len();
-        if expected_layer_count != layer_count {
-            let text = format!(
-                "its config lists {expected_layer_count} layers, but its manifest lists {layer_count}"
-            );
-            return Err(io::Error::other(text));
-        }
-
-        for (((layer, bytes), digest), number) in
-            contents.layers.iter().zip(document.rootfs.diff_ids).zip(1..)
-        {
+        for (index, ((layer, _), digest)) in contents.layers.iter().zip(layer_hashes).enumerate() {
+            let number = index + 1;
             eprintln!("cluster: unpacking layer {number} of {layer_count} of the image {name}");
-            let blob = self.open_blob(layer, *bytes).map_err(|error| match self {
-                Self::Registry(_) => io::Error::other(format!("layer {number}: {error}")),
-                _ => error,
-            });
+            let blob = self.open_blob(layer)?;
 
-            let mut layer = HashingReader { inner: decompress(blob?)?, hasher: Sha256::new() };
+            let mut layer = HashingReader { inner: decompress(blob)?, hasher: Sha256::new() };
             apply_layer(&mut layer, &files)?;
 
             // The hash also covers the padding after the last file.
@@ -432,6 +513,7 @@ impl BlobSource {
             if format!("sha256:{}", api::hex(layer.hasher.finalize())) != digest {
                 return Err(io::Error::other(format!("layer {number} is damaged")));
             }
+            on_applied(index);
         }
 
         fs::write(folder.join(CONFIG_FILE), &contents.config)

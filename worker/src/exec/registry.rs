@@ -3,34 +3,37 @@
 //!
 //! Sources: the OCI distribution specification, Docker's "Token Authentication Specification", and containers-auth.json(5).
 
+mod retry;
+mod transfer;
+
 use std::cell::RefCell;
 use std::error::Error as _;
 use std::fs::{self, File};
-use std::io::{self, ErrorKind, Seek, Write};
+use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use api::spec::image::{ImageReference, MANIFEST_TYPES, check_digest, check_tag};
+use api::spec::image::{ImageReference, MANIFEST_TYPES, MAX_BLOB_BYTES, check_digest, check_tag};
 use regex::Regex;
-use reqwest::header::{ACCEPT, AUTHORIZATION, WWW_AUTHENTICATE};
+use reqwest::header::{ACCEPT, AUTHORIZATION, HeaderName, RANGE, RETRY_AFTER, WWW_AUTHENTICATE};
 use reqwest::{Client, Response, StatusCode, Url};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use sha2::{Digest, Sha256};
 use tokio::runtime::Runtime;
 
+use self::retry::{CLUSTER_RETRIES, Failure, PATIENT_RETRIES, QUICK_RETRIES};
+use self::transfer::Resource;
+
 const DOCKER_HUB: &str = "docker.io";
 /// The size limit for a manifest, image config or other response that is read into memory.
 const MAX_DOCUMENT_BYTES: u64 = 16 << 20;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
+/// A transfer has no time limit, but is retried after this long without data.
 const READ_TIMEOUT: Duration = Duration::from_secs(60);
-/// Retries per download. The cluster's registry gets more, because it may be electing a leader.
-const RETRIES: u32 = 2;
-const CLUSTER_RETRIES: u32 = 6;
-/// The delay before the first retry, doubled for each later one.
-const INITIAL_BACKOFF: Duration = Duration::from_millis(250);
-/// The error kind that marks retryable failures.
-const TRANSIENT_ERROR: ErrorKind = ErrorKind::ConnectionAborted;
+/// The kind of the errors for a registry that is unreachable or refuses a request. Damaged data
+/// and this host's own errors have other kinds.
+pub(super) const REGISTRY_ERROR: ErrorKind = ErrorKind::ConnectionAborted;
 const LOGIN_HINT: &str =
     "; check the name, or log in on this host with `podman login` or a similar tool";
 
@@ -43,7 +46,7 @@ pub(crate) struct ClusterRegistryAccess {
     pub(crate) key: String,
 }
 
-/// A blocking client for one repository of a registry.
+/// A client for one repository of a registry.
 pub(super) struct RegistryClient {
     /// The client owns its runtime so that dropping the client stops all its threads. A process
     /// must be single-threaded to enter a new user namespace.
@@ -68,6 +71,19 @@ pub(super) fn digest_of(content: &[u8]) -> String {
 
 fn is_loopback(url: &str) -> bool {
     Url::parse(url).is_ok_and(|url| url.host_str().is_some_and(api::offline::is_loopback))
+}
+
+fn registry_error(message: String) -> io::Error {
+    io::Error::new(REGISTRY_ERROR, message)
+}
+
+fn header(response: &Response, name: HeaderName) -> Option<&str> {
+    response.headers().get(name)?.to_str().ok()
+}
+
+/// Returns whether the server of `url` sent the response, and not a server that it redirects to.
+fn is_from_same_origin(url: &str, response: &Response) -> bool {
+    Url::parse(url).is_ok_and(|url| url.origin() == response.url().origin())
 }
 
 impl RegistryClient {
@@ -113,10 +129,12 @@ impl RegistryClient {
         // rejects the HTTP probe. The URL then stays HTTPS, and the first download reports the TLS
         // error.
         let is_registry_response = |it: Response| matches!(it.status().as_u16(), 200 | 401);
+        let probe =
+            |base_url: &str| registry.block_on(registry.send(&format!("{base_url}/v2/"), 0, None));
         if cluster_access.is_none()
             && is_loopback(&url)
-            && registry.send(&format!("{url}/v2/")).is_err()
-            && registry.send(&format!("http://{host}/v2/")).is_ok_and(is_registry_response)
+            && probe(&url).is_err()
+            && probe(&format!("http://{host}")).is_ok_and(is_registry_response)
         {
             registry.url = format!("http://{host}");
         }
@@ -151,172 +169,207 @@ impl RegistryClient {
 
         let is_valid = |cached: &Vec<u8>| match tag_or_digest.contains(':') {
             true => digest_of(cached) == tag_or_digest,
-            false => !refresh && serde_json::from_slice::<serde::de::IgnoredAny>(cached).is_ok(),
+            false => !refresh && is_json(cached),
         };
         if let Some(cached) = fs::read(&path).ok().filter(is_valid) {
             return Ok(cached);
         }
 
-        fs::create_dir_all(&folder)?;
-        let file = self.download(resource_type, tag_or_digest, MAX_DOCUMENT_BYTES)?;
-        // A proxy may have responded with an HTML page.
-        if read_json(&file).is_null() {
-            return Err(io::Error::other(format!(
-                "{} did not return JSON for `{tag_or_digest}`",
-                self.host
-            )));
-        }
-
-        let mut cache_file = tempfile::NamedTempFile::new_in(&folder)?;
-        (&file).rewind()?;
-        io::copy(&mut &file, &mut cache_file)?;
-        cache_file.as_file().sync_all()?;
-        cache_file.persist(&path)?;
-        fs::read(path)
-    }
-
-    /// Downloads a blob or manifest to an anonymous file. `resource_type` is `blobs` or
-    /// `manifests`. Only manifests can be requested by tag.
-    pub(super) fn download(
-        &self,
-        resource_type: &str,
-        tag_or_digest: &str,
-        max_bytes: u64,
-    ) -> io::Result<File> {
+        // Only manifests can be requested by tag.
         let is_tag = resource_type == "manifests" && check_tag(tag_or_digest).is_ok();
         if !is_tag {
             check_digest(tag_or_digest).map_err(io::Error::other)?;
         }
-
-        let url = format!("{}/v2/{}/{resource_type}/{tag_or_digest}", self.url, self.repository);
-        let attempt = || {
-            let mut response = self.send(&url)?;
-            if response.status() == StatusCode::UNAUTHORIZED && !self.is_cluster_registry {
-                self.log_in(&response)?;
-                response = self.send(&url)?;
-            }
-            self.save_body(self.check_status(response)?, max_bytes)
+        let resource = Resource {
+            url: self.resource_url(resource_type, tag_or_digest),
+            digest: (!is_tag).then_some(tag_or_digest),
+            bytes: None,
+            max_bytes: MAX_DOCUMENT_BYTES,
+            is_resumable: false,
+            max_retries: if self.is_cluster_registry { CLUSTER_RETRIES } else { QUICK_RETRIES },
         };
 
-        let mut backoffs = (0..if self.is_cluster_registry { CLUSTER_RETRIES } else { RETRIES })
-            .map(|it| INITIAL_BACKOFF * (1 << it));
-        let (file, actual_digest) = loop {
-            match (attempt(), backoffs.next()) {
-                (Err(error), Some(backoff)) if error.kind() == TRANSIENT_ERROR => {
-                    std::thread::sleep(backoff)
-                }
-                (result, _) => break result?,
-            }
+        fs::create_dir_all(&folder)?;
+        let file = tempfile::NamedTempFile::new_in(&folder)?;
+        self.block_on(self.download(&resource, file.as_file()))?;
+
+        // A proxy may have responded with an HTML page.
+        let content = fs::read(file.path())?;
+        if !is_json(&content) {
+            let problem = format!("{} did not return JSON for `{tag_or_digest}`", self.host);
+            return Err(registry_error(problem));
+        }
+
+        file.as_file().sync_all()?;
+        file.persist(&path)?;
+        Ok(content)
+    }
+
+    /// Completes `file`, which is empty or holds the start of a layer. `bytes` is the layer's size,
+    /// or 0 if it is unknown. Run this with [`Self::block_on`].
+    pub(super) async fn download_layer(
+        &self,
+        digest: &str,
+        bytes: u64,
+        file: &File,
+    ) -> io::Result<()> {
+        let bytes = (bytes > 0).then_some(bytes);
+        let resource = Resource {
+            url: self.resource_url("blobs", digest),
+            digest: Some(digest),
+            bytes,
+            max_bytes: bytes.unwrap_or(MAX_BLOB_BYTES),
+            is_resumable: true,
+            max_retries: PATIENT_RETRIES,
         };
-
-        match is_tag || actual_digest == tag_or_digest {
-            true => Ok(file),
-            false => Err(self.corrupt_data_error(&format!(
-                "the digest {actual_digest}, expected {tag_or_digest}"
-            ))),
-        }
+        self.download(&resource, file).await
     }
 
-    /// Writes a response body to an anonymous file, and returns the file and its digest.
-    fn save_body(&self, mut response: Response, max_bytes: u64) -> io::Result<(File, String)> {
-        let mut file = tempfile::tempfile_in(&self.cache_dir)?;
-        let mut hasher = Sha256::new();
-        while let Some(chunk) = self.block_on(response.chunk())? {
-            hasher.update(&chunk);
-            file.write_all(&chunk)?;
-            if file.stream_position()? > max_bytes {
-                return Err(
-                    self.corrupt_data_error(&format!("more than the expected {max_bytes} bytes"))
-                );
-            }
-        }
-
-        file.rewind()?;
-        Ok((file, format!("sha256:{}", api::hex(hasher.finalize()))))
+    pub(super) fn block_on<T>(&self, future: impl Future<Output = T>) -> T {
+        self.runtime.block_on(future)
     }
 
-    fn corrupt_data_error(&self, detail: &str) -> io::Error {
-        let text = format!(
-            "{} sent data with {detail}: the image is damaged in the registry and must be replaced",
-            self.host
-        );
-        io::Error::new(ErrorKind::InvalidData, text)
+    fn resource_url(&self, resource_type: &str, tag_or_digest: &str) -> String {
+        format!("{}/v2/{}/{resource_type}/{tag_or_digest}", self.url, self.repository)
     }
 
-    fn block_on<T>(&self, future: impl Future<Output = reqwest::Result<T>>) -> io::Result<T> {
-        self.runtime.block_on(future).map_err(|error| {
-            let causes = std::iter::successors(error.source(), |&cause| cause.source());
-            let cause = causes.last().unwrap_or(&error);
-            io::Error::new(TRANSIENT_ERROR, format!("no response from {}: {cause}", self.host))
-        })
+    fn connection_failure(&self, error: &reqwest::Error) -> Failure {
+        let causes = std::iter::successors(error.source(), |&cause| cause.source());
+        let cause = causes.last().unwrap_or(error);
+        Failure::Transient(registry_error(format!("no response from {}: {cause}", self.host)))
     }
 
-    fn send(&self, url: &str) -> io::Result<Response> {
+    /// Requests the bytes from `start` on, and follows redirects.
+    async fn send(
+        &self,
+        url: &str,
+        start: u64,
+        authorization: Option<&str>,
+    ) -> Result<Response, Failure> {
         if let Some(reason) = &self.blocked_reason {
-            return Err(io::Error::other(reason.clone()));
+            return Err(Failure::Permanent(io::Error::other(reason.clone())));
         }
 
         let mut request = self.client.get(url).header(ACCEPT, MANIFEST_TYPES.join(", "));
+        if start > 0 {
+            request = request.header(RANGE, format!("bytes={start}-"));
+        }
         // reqwest drops this header on a redirect to another host.
-        if let Some(header_value) = self.authorization.borrow().clone() {
+        if let Some(header_value) = authorization {
             request = request.header(AUTHORIZATION, header_value);
         }
-
-        // The request's timers must be created inside the runtime.
-        let _runtime_guard = self.runtime.enter();
-        self.block_on(request.send())
+        request.send().await.map_err(|error| self.connection_failure(&error))
     }
 
-    fn check_status(&self, response: Response) -> io::Result<Response> {
-        let status = response.status();
-        let (kind, hint) = match (status.as_u16(), self.is_cluster_registry) {
-            (200..300, _) => return Ok(response),
-            (404, true) => (ErrorKind::Other, "; the image was deleted, so start a new run"),
-            (404, false) => (ErrorKind::Other, "; check the name and the tag"),
-            (401 | 403, false) => (ErrorKind::Other, LOGIN_HINT),
-            (408 | 429 | 500.., _) => (TRANSIENT_ERROR, ""),
-            _ => (ErrorKind::Other, ""),
+    /// Like [`Self::send`], but logs in if the registry requires it or the token has expired.
+    async fn send_authorized(&self, url: &str, start: u64) -> Result<Response, Failure> {
+        let is_rejection = |response: &Response| {
+            matches!(response.status().as_u16(), 401 | 403) && is_from_same_origin(url, response)
         };
 
-        let body = self
-            .save_body(response, MAX_DOCUMENT_BYTES)
-            .map(|it| read_json(&it.0))
-            .unwrap_or_default();
+        let authorization = self.authorization.borrow().clone();
+        let mut response = self.send(url, start, authorization.as_deref()).await?;
+        if self.is_cluster_registry || !is_rejection(&response) {
+            return Ok(response);
+        }
+
+        // Some registries, such as NVIDIA's, answer an expired token with a challenge that
+        // anonymous users cannot meet. Only a request without the token gets the usual challenge.
+        if authorization.is_some() {
+            response = self.send(url, start, None).await?;
+        }
+        if !is_rejection(&response) || response.status() != StatusCode::UNAUTHORIZED {
+            return Ok(response);
+        }
+
+        let authorization = self.log_in(&response).await?;
+        self.authorization.replace(authorization.clone());
+        self.send(url, start, authorization.as_deref()).await
+    }
+
+    /// Returns a successful response to a request for `url`, or else the kind of its failure.
+    async fn check_status(&self, url: &str, response: Response) -> Result<Response, Failure> {
+        let status = response.status();
+        if status.is_success() {
+            return Ok(response);
+        }
+
+        let is_redirected = Url::parse(url).is_ok_and(|url| url != *response.url());
+        let retry_seconds = header(&response, RETRY_AFTER)
+            .and_then(|text| store::retry_after_seconds(text, api::now_ms()))
+            .filter(|_| matches!(status.as_u16(), 429 | 503));
+        let hint = match (status.as_u16(), self.is_cluster_registry) {
+            (404, true) => "; the image was deleted, so start a new run",
+            (404, false) => "; check the name and the tag",
+            (401 | 403, false) if is_from_same_origin(url, &response) => LOGIN_HINT,
+            _ => "",
+        };
+
+        let body = self.read_json_body(response).await.unwrap_or_default();
         let message =
             body["errors"][0]["message"].as_str().map(|it| it.replace(char::is_control, " "));
         let detail = message.map(|it| format!(" ({it:.200})")).unwrap_or_default();
-        Err(io::Error::new(kind, format!("{} returned {status}{detail}{hint}", self.host)))
+        let wait = retry_seconds.map(|it| format!(" and asks to wait {it} s")).unwrap_or_default();
+        let error = registry_error(format!("{} returned {status}{detail}{wait}{hint}", self.host));
+
+        let retry_after = retry_seconds.map(Duration::from_secs);
+        Err(match status.as_u16() {
+            429 => Failure::Busy { error, retry_after },
+            503 if retry_after.is_some() => Failure::Busy { error, retry_after },
+            408 | 500.. => Failure::Transient(error),
+            // This is how storage services refuse a signed URL that has expired.
+            400 | 401 | 403 | 410 if is_redirected => Failure::Transient(error),
+            _ => Failure::Permanent(error),
+        })
     }
 
-    /// Authenticates later requests with the user's password, or exchanges it for a token if the
-    /// 401 response requires one.
-    fn log_in(&self, rejection: &Response) -> io::Result<()> {
+    /// Reads a small response. Returns null if it is not JSON, or is too large.
+    async fn read_json_body(&self, mut response: Response) -> Result<Value, Failure> {
+        let mut body = Vec::new();
+        while let Some(chunk) = response.chunk().await.map_err(|it| self.connection_failure(&it))? {
+            body.extend_from_slice(&chunk);
+            if body.len() as u64 > MAX_DOCUMENT_BYTES {
+                return Ok(Value::Null);
+            }
+        }
+        Ok(serde_json::from_slice(&body).unwrap_or_default())
+    }
+
+    /// Returns the `Authorization` header that a 401 response asks for: the user's password, or a
+    /// token that is issued for the password or to anyone.
+    async fn log_in(&self, rejection: &Response) -> Result<Option<String>, Failure> {
         let Self { host, repository, .. } = self;
         let credentials = find_credentials(&auth_files(), host, repository);
-        self.authorization.replace(credentials.map(|credentials| format!("Basic {credentials}")));
+        let password_header = credentials.map(|credentials| format!("Basic {credentials}"));
 
-        let challenge = rejection.headers().get(WWW_AUTHENTICATE).and_then(|it| it.to_str().ok());
+        let challenge = header(rejection, WWW_AUTHENTICATE);
         let challenge_param = |name: &str| {
             let pattern = Regex::new(&format!(r#"(?i)^bearer\b.*\b{name}="([^"]*)""#)).ok()?;
             Some(pattern.captures(challenge?)?[1].to_owned())
         };
         let Some(Ok(mut url)) = challenge_param("realm").map(|it| Url::parse(&it)) else {
-            return Ok(());
+            return Ok(password_header);
         };
         if url.scheme() != "https" && !(is_loopback(url.as_str()) && self.url.starts_with("http:"))
         {
-            return Err(io::Error::other(format!("{host} requires a login at {url}, without TLS")));
+            let problem = format!("{host} requires a login at {url}, without TLS");
+            return Err(Failure::Permanent(registry_error(problem)));
         }
 
         url.query_pairs_mut().append_pair("scope", &format!("repository:{repository}:pull"));
         url.query_pairs_mut()
             .extend_pairs(challenge_param("service").map(|service| ("service", service)));
-        let response = self.check_status(self.send(url.as_str())?)?;
-        let token_response = read_json(&self.save_body(response, MAX_DOCUMENT_BYTES)?.0);
+        let response = self.send(url.as_str(), 0, password_header.as_deref()).await?;
+        let response = self.check_status(url.as_str(), response).await?;
+
+        let token_response = self.read_json_body(response).await?;
         let token = token_response["token"].as_str().or(token_response["access_token"].as_str());
-        self.authorization.replace(token.map(|token| format!("Bearer {token}")));
-        Ok(())
+        Ok(token.map(|token| format!("Bearer {token}")))
     }
+}
+
+fn is_json(content: &[u8]) -> bool {
+    serde_json::from_slice::<serde::de::IgnoredAny>(content).is_ok()
 }
 
 /// Parses a file as JSON. Returns null if it is invalid.

@@ -9,12 +9,13 @@
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::fd::{AsRawFd, OwnedFd, RawFd};
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{self, UnixListener};
 use std::os::unix::process::{CommandExt, ExitStatusExt};
+use std::path::Path;
 use std::process::Command;
-use std::sync::mpsc;
+use std::sync::{OnceLock, mpsc};
 use std::{fs, io, thread};
 
 use api::exec::ReplicaSettings;
@@ -27,12 +28,32 @@ use nix::sys::socket::{
     getsockopt, setsockopt, socket,
 };
 
+use super::growth::watch_growth;
 use super::seccomp::{PendingSyscall, SyscallListener, kill_on_parent_exit};
 
 /// The port of SageMaker's containers.
 const SAGEMAKER_PORT: u16 = 8080;
 /// Variables that name the port.
 const PORT_VARIABLES: [&str; 2] = ["SAGEMAKER_BIND_TO_PORT", "PORT"];
+
+/// The pipe to the replica, if this process starts a replica's program.
+static STARTUP_PIPE: OnceLock<Option<RawFd>> = OnceLock::new();
+
+pub(super) fn set_startup_pipe(replica: Option<&ReplicaSettings>) {
+    STARTUP_PIPE.get_or_init(|| replica.map(|settings| settings.pipe));
+}
+
+/// Runs `fetch_image`. While it fills `folders`, extends the replica's deadline for starting.
+pub(super) fn report_image_progress<T>(folders: &[&Path], fetch_image: impl FnOnce() -> T) -> T {
+    let Some(pipe) = STARTUP_PIPE.get().copied().flatten() else { return fetch_image() };
+    watch_growth(folders, || write_to_pipe(pipe, ReplicaSettings::IMAGE_PROGRESS), fetch_image)
+}
+
+fn write_to_pipe(pipe: RawFd, message: u16) {
+    // Errors are ignored: the replica may have exited, or another of its processes may have
+    // reported already.
+    let _ = fs::write(format!("/proc/self/fd/{pipe}"), message.to_be_bytes());
+}
 
 /// Starts a program for a replica.
 pub(super) trait ReplicaLauncher {
@@ -98,9 +119,7 @@ impl ReplicaLauncher for ReplicaSettings {
     }
 
     fn report_started(&self, port: u16) {
-        // Errors are ignored: the replica may have exited, or another of its processes may have
-        // reported already.
-        let _ = fs::write(format!("/proc/self/fd/{}", self.pipe), port.to_be_bytes());
+        write_to_pipe(self.pipe, port);
         let _ = nix::unistd::close(self.pipe);
     }
 }
