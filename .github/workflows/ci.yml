@@ -1,5 +1,5 @@
-# Runs the tests. For a tag, it also builds the wheel, the archive and a container image, and publishes them in the
-# repository that it runs in. It needs no secret, so it works in a fork. See docs/guides/install.md#publish-a-release.
+# Runs the tests. For a tag, it also builds the wheel, the archive and a container image for x86-64 and Arm, and publishes
+# them in the repository that it runs in. It needs no secret, so it works in a fork. See docs/guides/install.md#publish-a-release.
 name: CI
 
 on:
@@ -20,8 +20,10 @@ defaults:
     shell: bash
 
 env:
-  # The oldest Rust that Cargo.toml allows. With Debian 12, the packages need no newer glibc than 2.36.
-  BUILDER: rust:1.95-bookworm
+  # The oldest Rust that Cargo.toml allows.
+  RUST: "1.95"
+  # The glibc of RHEL 8, the oldest that the packages support.
+  GLIBC: "2.28"
 
 jobs:
   tests:
@@ -48,14 +50,44 @@ jobs:
           if [ "$GITHUB_REF_TYPE" = tag ]; then tier=(--all); fi
           docker run --rm --init --privileged --shm-size 4g --volume /tmp --volume /var/lib/containers \
             --volume "$PWD:/cohort" --workdir /cohort --volume "$RUNNER_TEMP/micromamba:/usr/local/bin/micromamba:ro" \
-            --env CI --env CARGO_INCREMENTAL=0 "$BUILDER" bash -ec '
+            --env CI --env CARGO_INCREMENTAL=0 "rust:$RUST-bookworm" bash -ec '
               git config --global safe.directory /cohort
               rustup component add clippy rustfmt
               exec bash tests/run "$@"' -- "${tier[@]}"
 
+  # The README's commands as most people run them: without root, and with Ubuntu's restriction of user namespaces.
+  ordinary-user:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 120
+    steps:
+      - uses: actions/checkout@v6
+        with:
+          persist-credentials: false
+      - name: Free the disk and restrict user namespaces, as Ubuntu does by default
+        run: |
+          sudo rm -rf /usr/local/lib/android /usr/share/dotnet
+          sudo sysctl kernel.apparmor_restrict_unprivileged_userns=1
+          if tests/tools/try-user-namespaces; then
+            echo "::error::this runner allows user namespaces, so the job would not test a restricted host"
+            exit 1
+          fi
+      - name: Install Rust
+        run: |
+          rustup toolchain install "$RUST" --profile minimal --component clippy,rustfmt
+          rustup default "$RUST"
+      - run: bash examples/gpt/run.sh
+      - run: bash tests/run
+
   packages:
     if: github.ref_type == 'tag'
-    runs-on: ubuntu-24.04
+    strategy:
+      matrix:
+        include:
+          - { architecture: x86_64, runner: ubuntu-24.04 }
+          - { architecture: aarch64, runner: ubuntu-24.04-arm }
+    runs-on: ${{ matrix.runner }}
+    env:
+      ARCHITECTURE: ${{ matrix.architecture }}
     timeout-minutes: 120
     steps:
       - uses: actions/checkout@v6
@@ -68,49 +100,49 @@ jobs:
             echo "::error::the tag is $GITHUB_REF_NAME, but Cargo.toml has the version $version: name it v$version or v$version-NAME"
             exit 1
           fi
-      - name: Build the wheel and the archive
+      # A program needs the glibc that it was linked to. Rust itself runs on much older ones.
+      - name: Build the wheel and the archive against the oldest glibc
         run: |
-          docker run --rm --init --volume "$PWD:/cohort" --workdir /cohort "$BUILDER" bash -ec '
-            git config --global safe.directory /cohort
-            apt-get update -qq
-            apt-get install --yes -qq --no-install-recommends python3-venv
-            frontends/cli/packaging/build'
+          rustup toolchain install "$RUST" --profile minimal
+          docker run --rm --init --volume "$PWD:/cohort" --workdir /cohort --volume "$(rustc "+$RUST" --print sysroot):/opt/rust:ro" \
+            "quay.io/pypa/manylinux_${GLIBC/./_}_$ARCHITECTURE" bash -ec '
+              export PATH=/opt/rust/bin:/opt/python/cp312-cp312/bin:$PATH
+              git config --global safe.directory /cohort
+              frontends/cli/packaging/build'
+          frontends/cli/packaging/glibc target/release/cluster "$GLIBC"
       - name: Install the wheel, then train, deploy and predict
         run: frontends/cli/packaging/check wheel target/packages/*.whl
+      - name: Build the image from the archive
+        run: |
+          unpacked=$(mktemp -d)
+          tar --extract --file target/packages/*.tar.gz --directory "$unpacked" --strip-components 1
+          docker build --tag cohort --file examples/launch/Containerfile "$unpacked/bin"
+          # A copy that is passed on needs the licences, which are in share/.
+          printf 'FROM cohort\nCOPY share /usr/local/share\n' | docker build --tag "cohort:$ARCHITECTURE" --file - \
+            --label "org.opencontainers.image.source=$GITHUB_SERVER_URL/$GITHUB_REPOSITORY" "$unpacked"
+          docker save --output "image-$ARCHITECTURE.tar" "cohort:$ARCHITECTURE"
       - uses: actions/upload-artifact@v7
         with:
-          name: packages
-          path: target/packages
+          name: packages-${{ matrix.architecture }}
+          path: |
+            target/packages
+            image-*.tar
           if-no-files-found: error
-          compression-level: 0
+          compression-level: 1
 
   # The only job that may write. It compiles nothing, so no build script of a dependency sees its token.
   publish:
-    needs: [tests, packages]
+    needs: [tests, ordinary-user, packages]
     runs-on: ubuntu-24.04
     timeout-minutes: 30
     permissions:
       contents: write
       packages: write
     steps:
-      - uses: actions/checkout@v6
-        with:
-          persist-credentials: false
       - uses: actions/download-artifact@v8
         with:
-          name: packages
-          path: target/packages
-      - name: Build the image from the archive
-        run: |
-          # The name of an image has no capitals.
-          image=ghcr.io/${GITHUB_REPOSITORY,,}:$GITHUB_REF_NAME
-          echo "IMAGE=$image" >>"$GITHUB_ENV"
-          mkdir target/unpacked
-          tar --extract --file target/packages/*.tar.gz --directory target/unpacked --strip-components 1
-          docker build --tag cohort --file examples/launch/Containerfile target/unpacked/bin
-          # A copy that is passed on needs the licences, which are in share/.
-          printf 'FROM cohort\nCOPY share /usr/local/share\n' | docker build --tag "$image" --file - \
-            --label "org.opencontainers.image.source=$GITHUB_SERVER_URL/$GITHUB_REPOSITORY" target/unpacked
+          pattern: packages-*
+          merge-multiple: true
       - name: Publish the image and the release
         env:
           GH_TOKEN: ${{ github.token }}
@@ -118,7 +150,15 @@ jobs:
         working-directory: target/packages
         run: |
           docker login ghcr.io --username "$GITHUB_ACTOR" --password-stdin <<<"$GH_TOKEN"
-          docker push "$IMAGE"
+          # The name of an image has no capitals.
+          image=ghcr.io/${GITHUB_REPOSITORY,,}:$GITHUB_REF_NAME
+          for architecture in x86_64 aarch64; do
+            docker load --input "$GITHUB_WORKSPACE/image-$architecture.tar"
+            docker tag "cohort:$architecture" "$image-$architecture"
+            docker push "$image-$architecture"
+          done
+          docker buildx imagetools create --tag "$image" "$image"-{x86_64,aarch64}
+
           sha256sum -- *.whl *.tar.gz >SHA256SUMS
           # The release exists if the tag was made on GitHub's page, or if this job runs again.
           if gh release view "$GITHUB_REF_NAME" >/dev/null 2>&1; then
@@ -126,5 +166,5 @@ jobs:
           else
             changelog=$GITHUB_SERVER_URL/$GITHUB_REPOSITORY/blob/$GITHUB_REF_NAME/CHANGELOG.md
             gh release create "$GITHUB_REF_NAME" --verify-tag --title "$GITHUB_REF_NAME" \
-              --notes "The [changelog]($changelog) says what is new and what to do first. The container image is \`$IMAGE\`." -- *
+              --notes "The [changelog]($changelog) says what is new and what to do first. The container image is \`$image\`." -- *
           fi
