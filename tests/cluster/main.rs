@@ -113,6 +113,7 @@ mod sharded_export;
 mod sharded_models;
 mod sharded_resize;
 mod sharded_saves;
+mod slow_coordinator;
 mod slow_store;
 mod snapshots;
 mod staged;

@@ -26,6 +26,11 @@ pub const LEADER_KEY: &str = "cohort-leader";
 /// The gRPC metadata key that is set if no majority of coordinators responds. Retrying does not
 /// help until more coordinators are running.
 pub const NO_MAJORITY_KEY: &str = "cohort-no-majority";
+/// The gRPC metadata key that is set if a request may only need more time, as during an election.
+pub const BUSY_KEY: &str = "cohort-busy";
+/// The gRPC metadata key of a request that is repeated after a long wait. Its value is an index
+/// that the Raft log had reached before the first attempt.
+pub const REPEATED_SINCE_KEY: &str = "cohort-repeated-since";
 /// The gRPC metadata key that is set if the leader does not know the identity of a worker.
 pub const REVOKED_KEY: &str = "cohort-revoked";
 /// The gRPC metadata key with the name of the marker object that identifies the cluster's store.

@@ -296,11 +296,15 @@ impl ArchiveIndex {
         }
 
         let progress = self.progress.borrow();
-        Err(Status::unavailable(format!(
+        let status = Status::unavailable(format!(
             "the leader has loaded {} of {position} segments of archived records: {}",
             progress.position,
             progress.stall_reason.as_deref().unwrap_or("try again later")
-        )))
+        ));
+        match progress.stall_reason {
+            Some(_) => Err(status),
+            None => Err(crate::rpc::status::mark_busy(status)),
+        }
     }
 }
 

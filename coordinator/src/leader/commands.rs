@@ -21,6 +21,7 @@ use coordinator_core::kinds::{KINDS, Kind, run};
 use coordinator_core::leader::name_to_claim;
 use coordinator_core::ownership::{StoreOwnership, cluster_tag};
 use coordinator_core::permissions::{AccessRequest, Permissions};
+use coordinator_core::records::MIN_REMEMBERED_REQUESTS;
 use coordinator_core::{RecordKey, Records, Rejection};
 use tonic::Status;
 
@@ -62,13 +63,15 @@ pub(crate) struct CommandExecutor {
 }
 
 impl CommandExecutor {
-    /// Executes one command.
+    /// Executes one command. If the client repeats it after a long wait, `repeated_since` is an
+    /// index that the log had reached before the first attempt.
     pub(crate) async fn execute(
         &self,
         authenticator: &Authenticator,
         leadership: LeaderHandle,
         mut caller: Caller,
         request: pb::ExecuteRequest,
+        repeated_since: Option<u64>,
     ) -> Result<pb::ExecuteReply, Status> {
         let mut command = parse_command(&request.command_json)?;
         let request_id = scoped_request_id(command.name(), &request.request_id)?;
@@ -207,11 +210,17 @@ impl CommandExecutor {
                     &leadership.report_demand(source.clone(), demands.clone()).await?,
                 ));
             }
+            Command::AnnouncePool { valid_for } => {
+                return json_reply(to_json(
+                    &leadership.announce_pool(valid_for.as_millis()).await?,
+                ));
+            }
             Command::Queued { node, folders } => {
                 leadership.reporters.record_report(*node, folders);
                 return json_reply(to_json(&()));
             }
             Command::Renewal { subject, step } => {
+                check_late_repeat(&records, &request_id, repeated_since)?;
                 let rotation = SecretRotation {
                     authenticator,
                     peers: &self.peers,
@@ -304,6 +313,8 @@ impl CommandExecutor {
             }
             _ => {}
         }
+
+        check_late_repeat(&records, &request_id, repeated_since)?;
 
         let creates_api_key =
             matches!(&command, Command::Apply(apply) if apply.kind == ApiKey::NAME);
@@ -513,6 +524,26 @@ fn parse_command(json: &[u8]) -> Result<Command, Status> {
     })
 }
 
+/// Rejects a repeated change if the cluster may have applied it and then forgotten its request id.
+fn check_late_repeat(
+    records: &Records,
+    request_id: &str,
+    repeated_since: Option<u64>,
+) -> Result<(), Status> {
+    // The other half is a margin for the entries that are committed before this request's turn.
+    const MAX_ENTRIES: u64 = MIN_REMEMBERED_REQUESTS as u64 / 2;
+
+    let Some(first_index) = repeated_since else { return Ok(()) };
+    let entry_count = records.applied_index().saturating_sub(first_index);
+    if entry_count <= MAX_ENTRIES || records.request_outcome(request_id).is_some() {
+        return Ok(());
+    }
+    Err(Status::aborted(
+        "the request waited so long that the cluster cannot tell whether it was applied: check, \
+         and run the command again if it was not",
+    ))
+}
+
 /// Returns the id under which a request is deduplicated. The id includes the command name, so that
 /// it differs from the leader's own ids and from those of other commands.
 pub(crate) fn scoped_request_id(command: &str, id: &str) -> Result<String, Status> {
@@ -526,4 +557,28 @@ pub(crate) fn scoped_request_id(command: &str, id: &str) -> Result<String, Statu
     }
 
     Ok(format!("client-{command}-{id}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use coordinator_core::Transaction;
+
+    use super::*;
+
+    #[test]
+    fn a_late_repeat_is_rejected_only_if_its_id_may_be_forgotten() {
+        let mut records = Records::default();
+        let last_index = 2 * MIN_REMEMBERED_REQUESTS as u64;
+        for index in 1..=last_index {
+            let transaction =
+                Transaction { request_id: format!("r{index}"), ..Transaction::default() };
+            let _ = records.apply(index, &transaction);
+        }
+
+        let is_accepted = |id: &str, since| check_late_repeat(&records, id, since).is_ok();
+        assert!(!is_accepted("r1", Some(0)), "applied and forgotten");
+        assert!(is_accepted(&format!("r{last_index}"), Some(0)), "remembered");
+        assert!(is_accepted("new", Some(last_index - 10)), "too recent to be forgotten");
+        assert!(is_accepted("new", None), "a first attempt");
+    }
 }

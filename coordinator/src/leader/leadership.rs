@@ -29,7 +29,7 @@ use crate::leader::shared_store::progress::AdoptionTracker;
 use crate::leader::watch::JobFeeds;
 use crate::queues::reporters::QueueReportTracker;
 use crate::rpc::session_handle::SessionHandle;
-use crate::rpc::status::leadership_lost;
+use crate::rpc::status::{leadership_lost, mark_busy};
 
 /// Callers wait while the leader's input queue is full.
 pub(crate) const INPUT_QUEUE_CAPACITY: usize = 1024;
@@ -157,6 +157,12 @@ impl LeaderHandle {
         self.inputs.send(input).await.map_err(|_| leadership_lost())
     }
 
+    /// Tells the leader that an autoscaler can add workers during the next `valid_for_ms`.
+    pub(crate) async fn announce_pool(&self, valid_for_ms: u64) -> Result<(), Status> {
+        let input = LeaderLoopEvent::Core(LeaderInput::PoolAnnounced { valid_for_ms });
+        self.inputs.send(input).await.map_err(|_| leadership_lost())
+    }
+
     /// Sends an effect's result to the leader. If the term has ended, the next leader repeats the
     /// effect.
     pub(crate) async fn report_effect_result(&self, input: LeaderInput) {
@@ -275,9 +281,9 @@ impl LeaderHandle {
 
         tokio::time::timeout(RESPONSE_TIMEOUT, round_trip).await.unwrap_or_else(|_| {
             let timeout_secs = RESPONSE_TIMEOUT.as_secs();
-            Err(Status::unavailable(format!(
+            Err(mark_busy(Status::unavailable(format!(
                 "the leader did not respond within {timeout_secs} s: try again with the same request id"
-            )))
+            ))))
         })
     }
 }

@@ -8,12 +8,14 @@ use api::caller::{AuthMethod, Caller, Role};
 use api::pb::cluster_client::ClusterClient;
 use api::pb::cluster_server::Cluster;
 use api::protocol::command::Command;
+use api::protocol::connect::REPEATED_SINCE_KEY;
 use api::records::{KIND_ENDPOINT, KIND_JOB, ReplicasSpec};
 use api::units::TimeSpan;
 use api::{Generation, JobSpec, pb};
 use coordinator_core::permissions::{AccessRequest, Permissions, project_of_workload};
 use coordinator_core::{Rejection, full_name};
 use tokio_stream::wrappers::ReceiverStream;
+use tonic::metadata::MetadataValue;
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status, Streaming};
 
@@ -139,14 +141,20 @@ impl Cluster for ClusterService {
         }
 
         let caller = caller_of(&request)?;
+        let repeated_since = request.metadata().get(REPEATED_SINCE_KEY);
+        let repeated_since = repeated_since.and_then(|it| it.to_str().ok()?.parse::<u64>().ok());
+
         let handle_locally = |leadership, request| {
-            self.commands.execute(&self.authenticator, leadership, caller, request)
+            self.commands.execute(&self.authenticator, leadership, caller, request, repeated_since)
         };
-        self.forwarder
-            .route_to_leader(request, handle_locally, async |mut rpc, request| {
-                rpc.execute(request).await
-            })
-            .await
+        let forward = |mut rpc: ClusterClient<Channel>,
+                       mut request: Request<pb::ExecuteRequest>| async move {
+            if let Some(index) = repeated_since {
+                request.metadata_mut().insert(REPEATED_SINCE_KEY, MetadataValue::from(index));
+            }
+            rpc.execute(request).await
+        };
+        self.forwarder.route_to_leader(request, handle_locally, forward).await
     }
 
     async fn logs(

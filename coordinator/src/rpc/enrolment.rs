@@ -75,7 +75,8 @@ impl pb::enrolment_server::Enrolment for EnrolmentService {
         };
         let (settings, audit_target) = match invitation {
             Some(record) if record.spec.gives_identity => {
-                let issued_certificate = self.register_identity(record, &request).await?;
+                let issued_certificate =
+                    self.register_identity(record, &request).await.map_err(forbid_retry)?;
                 (
                     self.settings_with_identity(issued_certificate),
                     format!("worker/{}", request.worker),
@@ -88,7 +89,7 @@ impl pb::enrolment_server::Enrolment for EnrolmentService {
             }
             token_invitation => {
                 if let Some(record) = token_invitation {
-                    self.consume_invitation(record).await?;
+                    self.consume_invitation(record).await.map_err(forbid_retry)?;
                 }
                 (self.settings_with_token()?, "token".to_owned())
             }
@@ -98,6 +99,12 @@ impl pb::enrolment_server::Enrolment for EnrolmentService {
         self.audit.record_change(&joining_host, "join", &audit_target);
         Ok(Response::new(pb::JoinReply { json }))
     }
+}
+
+/// Keeps a host from repeating a request that may have consumed a use of its invitation.
+fn forbid_retry(mut status: Status) -> Status {
+    status.metadata_mut().remove(api::protocol::connect::BUSY_KEY);
+    status
 }
 
 impl EnrolmentService {

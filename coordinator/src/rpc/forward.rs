@@ -8,6 +8,7 @@ use std::time::Duration;
 use api::NodeId;
 use api::caller::Caller;
 use api::pb::cluster_client::ClusterClient;
+use api::protocol::connect::NO_MAJORITY_KEY;
 use tokio::time::{Instant, sleep};
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
@@ -15,6 +16,7 @@ use tonic::{Request, Response, Status};
 use crate::leader::leadership::{LeaderHandle, LeaderHandleWatch};
 use crate::raft_node::RaftHandle;
 use crate::rpc::peers::{FORWARDED_KEY, PeerClients};
+use crate::rpc::status::mark_busy;
 
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(5);
 const MAJORITY_POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -76,7 +78,8 @@ impl LeaderForwarder {
                 if let Some(leader) = leader.filter(|leader| *leader != self.peers.node) {
                     // Forward a call at most once, so that it cannot loop between coordinators.
                     if was_forwarded {
-                        return Err(Status::unavailable("the leader has changed: try again"));
+                        let status = Status::unavailable("the leader has changed: try again");
+                        return Err(mark_busy(status));
                     }
                     return Ok(Route::Remote(leader, self.peers.client(leader)?));
                 }
@@ -108,7 +111,7 @@ impl LeaderForwarder {
         let mut status = self.raft.watch_status();
         let mut leader_changed =
             std::pin::pin!(status.wait_for(|current| current.leader != Some(leader)));
-        let leader_lost_error = || Status::unavailable("the leader was lost: try again");
+        let leader_lost_error = || mark_busy(Status::unavailable("the leader was lost: try again"));
 
         tokio::select! {
             biased;
@@ -133,10 +136,14 @@ impl LeaderForwarder {
         let deadline = Instant::now() + ELECTION_TIMEOUT;
         while Instant::now() < deadline {
             if let Err(status) = self.peers.check_majority().await {
-                return status;
+                // The peers may be slow rather than down. Only the client can tell.
+                return match status.metadata().contains_key(NO_MAJORITY_KEY) {
+                    true => mark_busy(status),
+                    false => status,
+                };
             }
             sleep(MAJORITY_POLL_INTERVAL).await;
         }
-        Status::unavailable("the coordinators have not elected a leader yet: try again")
+        mark_busy(Status::unavailable("the coordinators have not elected a leader yet: try again"))
     }
 }

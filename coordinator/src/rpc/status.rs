@@ -2,8 +2,9 @@
 //! same error.
 
 use api::Address;
-use api::protocol::connect::LEADER_KEY;
+use api::protocol::connect::{BUSY_KEY, LEADER_KEY};
 use coordinator_core::{RecordKey, Rejection, Transaction};
+use tonic::metadata::MetadataValue;
 use tonic::{Code, Status};
 
 /// A transaction's *subject* is the record key that is remembered as the request's result. For a
@@ -29,9 +30,15 @@ pub(crate) fn recorded_rejection(subject: &RecordKey) -> Status {
     Status::new(code.parse().map_or(Code::Aborted, Code::from_i32), message)
 }
 
+/// Marks an error that passes with time, so that the command line keeps waiting.
+pub(crate) fn mark_busy(mut status: Status) -> Status {
+    status.metadata_mut().insert(BUSY_KEY, MetadataValue::from_static("1"));
+    status
+}
+
 /// Returns the retryable error for a coordinator that lost leadership before it could respond.
 pub(crate) fn leadership_lost() -> Status {
-    Status::unavailable("this coordinator is no longer the leader: try again")
+    mark_busy(Status::unavailable("this coordinator is no longer the leader: try again"))
 }
 
 /// Converts a rejection from the leader's state machine to a gRPC status.

@@ -3,7 +3,6 @@
 
 mod folder;
 
-use std::fs::File;
 use std::path::{Path, PathBuf};
 
 use api::config::{ClusterConfig, StoreSection, TlsSection};
@@ -11,13 +10,13 @@ use api::protocol::connect::read_token;
 use api::protocol::members::AddressBook;
 use api::{Address, ExitClass, Secret};
 use client::ClusterClient;
-use nix::fcntl::{Flock, FlockArg};
 use serde::{Deserialize, Serialize};
 use store::Credential;
 
 pub use self::folder::cluster_dir;
 use crate::args::GlobalArgs;
 use crate::error::{CliError, Result};
+use crate::slow_cluster;
 
 /// The file in a cluster's folder that describes how clients connect. It holds paths to secrets,
 /// but no secrets.
@@ -129,6 +128,7 @@ impl ClusterAccess {
     /// Finds the cluster that the command line names.
     pub fn find(global: &GlobalArgs) -> Result<(Self, StoreSection)> {
         let dir = cluster_dir(global);
+        slow_cluster::wait_while_starting(&dir)?;
         if let Some(path) = &global.config {
             let config = read_config(path)?;
             // If `cluster up` is running with this file, use the certificates that it generated.
@@ -316,9 +316,23 @@ impl ClusterAccess {
         store::seal_secret(&self.token()?, name, value).ok_or_else(too_long_error)
     }
 
-    /// Connects to the cluster, in the selected project.
+    /// Connects to the cluster, in the selected project. The client waits for slow coordinators.
     pub async fn connect(&self) -> Result<ClusterClient> {
+        let patience = match self.pid == std::process::id() {
+            true => slow_cluster::unlimited_patience(),
+            false => slow_cluster::patience()?,
+        };
+        let client = ClusterClient::new(&self.coordinators, &self.tls, &self.token()?)?;
+        Ok(self.configure(client.with_patience(patience).connected().await?))
+    }
+
+    /// Like [`Self::connect`], for a command that reports a slow coordinator instead of waiting.
+    pub async fn connect_without_waiting(&self) -> Result<ClusterClient> {
         let client = ClusterClient::connect(&self.coordinators, &self.tls, self.token()?).await?;
+        Ok(self.configure(client))
+    }
+
+    fn configure(&self, client: ClusterClient) -> ClusterClient {
         let client = if self.is_local() {
             client
         } else {
@@ -340,7 +354,7 @@ impl ClusterAccess {
             _ => client,
         };
 
-        Ok(if self.project.is_empty() { client } else { client.in_project(&self.project) })
+        if self.project.is_empty() { client } else { client.in_project(&self.project) }
     }
 }
 
@@ -371,9 +385,16 @@ fn run_folders(name: &str) -> impl Iterator<Item = PathBuf> {
 
 /// The process that runs the cluster holds a lock on this file.
 pub const LOCK_FILE: &str = "cluster.lock";
+/// That process also holds a lock on this file, until it has written the [`CLIENT_FILE`].
+pub const STARTING_LOCK_FILE: &str = "starting.lock";
+
+/// Returns whether a cluster is starting in `dir`, and has not yet written its addresses.
+pub fn is_starting(dir: &Path) -> bool {
+    store::LockFile::is_locked_exclusively(&dir.join(STARTING_LOCK_FILE)).unwrap_or(false)
+}
 
 /// Returns whether a cluster is running in `dir`.
 pub fn is_running(dir: &Path) -> bool {
-    let file = File::open(dir.join(LOCK_FILE)).ok();
-    file.is_some_and(|file| Flock::lock(file, FlockArg::LockSharedNonblock).is_err())
+    // No cluster can start in a folder whose lock file is missing or cannot be locked.
+    store::LockFile::is_locked_exclusively(&dir.join(LOCK_FILE)).unwrap_or(false)
 }

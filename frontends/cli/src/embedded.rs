@@ -5,7 +5,7 @@ use std::fs::File;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use api::config::{ClusterConfig, CoordinatorMember, TlsSection};
 use api::protocol::app::PORT_FILE_VARIABLE;
@@ -14,7 +14,7 @@ use api::units::TimeSpan;
 use api::{ExitClass, Name, NodeId};
 use client::ClusterClient;
 use coordinator::{Coordinator, CoordinatorOptions};
-use nix::fcntl::{Flock, FlockArg};
+use store::LockFile;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use worker::{Worker, WorkerOptions};
@@ -23,12 +23,12 @@ use crate::args::GlobalArgs;
 use crate::certificates::{
     CertificateAuthority, create_private_folder, ensure_token, write_private,
 };
-use crate::context::{CLIENT_FILE, ClusterAccess, LOCK_FILE};
+use crate::context::{CLIENT_FILE, ClusterAccess, LOCK_FILE, STARTING_LOCK_FILE};
 use crate::error::{CliError, ErrorContext, Result};
 use crate::processes::current_binary;
 use crate::signals::Signals;
 use crate::task_handlers::validate_job;
-use crate::{frontends, waiting};
+use crate::{frontends, python_package, slow_cluster};
 
 /// This file exists from when the cluster is asked to stop until it has stopped.
 pub const STOPPING_FILE: &str = "stopping";
@@ -38,8 +38,8 @@ const RECORDS_LOCK_FILE: &str = "records.lock";
 const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Attempts to lock the cluster. One is not enough, because `is_running` holds the lock briefly.
 const LOCK_ATTEMPTS: u32 = 10;
-/// Attempts to lock the records, for about a minute.
-const RECORDS_LOCK_ATTEMPTS: u32 = 3_000;
+/// What a process waits for while another one holds the lock on the records.
+pub const OTHER_READER: &str = "another command that reads this cluster's records";
 
 /// The distance from a coordinator's port to its HTTP port, as from 7070 to 7080.
 const HTTP_PORT_OFFSET: u16 = 10;
@@ -133,7 +133,7 @@ pub struct EmbeddedCluster {
     pub config: ClusterConfig,
     workers: NodeGroup,
     coordinators: NodeGroup,
-    _locks: Vec<Flock<File>>,
+    _locks: Vec<LockFile>,
 }
 
 /// The tasks that run either all coordinators or all workers, which stop together.
@@ -212,7 +212,8 @@ impl EmbeddedCluster {
 
         let listeners = bind_listeners(options.coordinators, options.port)?;
         create_private_folder(&dir)?;
-        let locks = lock_cluster_folder(&dir, options.is_read_only).await?;
+        let FolderLocks { locks, starting_lock } =
+            lock_cluster_folder(&dir, options.is_read_only).await?;
         // Check the format before touching the store and the workers' folders, which a newer
         // release may also have changed.
         for node in 1..=options.coordinators {
@@ -275,7 +276,9 @@ impl EmbeddedCluster {
             let document = serde_json::to_vec_pretty(&cluster.access)
                 .or_internal("cannot describe the cluster")?;
             write_private(&dir.join(CLIENT_FILE), &document)?;
+            python_package::refresh_if_unpacked();
         }
+        drop(starting_lock);
         Ok(cluster)
     }
 
@@ -313,7 +316,15 @@ impl EmbeddedCluster {
             };
 
             let shutdown = self.coordinators.shutdown.clone();
-            let run = async move { Ok(Coordinator::run(options, shutdown).await?) };
+            let run = async move {
+                // Opening a large Raft log blocks the thread, which must not stop this process's
+                // timers and signals.
+                let mut run = Box::pin(Coordinator::run(options, shutdown));
+                let result = std::future::poll_fn(|context| {
+                    tokio::task::block_in_place(|| run.as_mut().poll(context))
+                });
+                Ok(result.await?)
+            };
             self.coordinators.tasks.spawn(run);
         }
         Ok(())
@@ -397,35 +408,51 @@ impl EmbeddedCluster {
     }
 }
 
-/// Locks a cluster's folder for this process. The kernel releases the locks when the process ends,
-/// even after a crash. A read-only cluster locks only the records, and other processes wait for it
-/// to finish.
-async fn lock_cluster_folder(dir: &Path, is_read_only: bool) -> Result<Vec<Flock<File>>> {
-    let cluster_lock = match is_read_only {
-        true => None,
-        false => Some(
-            wait_for_lock(dir, LOCK_FILE, LOCK_ATTEMPTS)
-                .await?
-                .ok_or_else(|| already_running_error(dir))?,
-        ),
-    };
+/// The locks on a cluster's folder. The kernel releases them when the process ends, even after a
+/// crash.
+struct FolderLocks {
+    /// The locks to hold until the cluster has stopped.
+    locks: Vec<LockFile>,
+    /// Makes other commands wait until the folder has this cluster's addresses.
+    starting_lock: Option<LockFile>,
+}
 
-    // A read-only cluster tries only once, because the lock holder may be the real cluster, which
-    // has just started. The caller checks for that.
-    let attempts = if is_read_only { 1 } else { RECORDS_LOCK_ATTEMPTS };
-    let lock_future = wait_for_lock(dir, RECORDS_LOCK_FILE, attempts);
-    let records_lock =
-        waiting::announce_if_slow("another command that reads this cluster's records", lock_future)
-            .await?;
-    let records_lock = records_lock.ok_or_else(|| {
-        let message = format!("another command is reading the records in `{}`", dir.display());
-        CliError::new(ExitClass::Conflict, message).with_hint("try again when it has finished")
-    })?;
-    Ok(cluster_lock.into_iter().chain([records_lock]).collect())
+/// Locks a cluster's folder for this process. A read-only cluster locks only the records, and other
+/// processes wait for it to finish.
+async fn lock_cluster_folder(dir: &Path, is_read_only: bool) -> Result<FolderLocks> {
+    if is_read_only {
+        // Try only once, because the lock holder may be the real cluster, which has just started.
+        // The caller checks for that.
+        let records_lock = wait_for_records_lock(dir, Duration::ZERO).await?;
+        return Ok(FolderLocks { locks: vec![records_lock], starting_lock: None });
+    }
+
+    let cluster_lock = wait_for_lock(dir, LOCK_FILE, LOCK_ATTEMPTS).await?;
+    let cluster_lock = cluster_lock.ok_or_else(|| already_running_error(dir))?;
+    let starting_lock = wait_for_lock(dir, STARTING_LOCK_FILE, LOCK_ATTEMPTS).await?;
+    let records_lock = wait_for_records_lock(dir, slow_cluster::timeout()?).await?;
+    Ok(FolderLocks { locks: vec![cluster_lock, records_lock], starting_lock })
+}
+
+async fn wait_for_records_lock(dir: &Path, timeout: Duration) -> Result<LockFile> {
+    let started_at = Instant::now();
+    loop {
+        if let Some(lock) = try_lock(dir, RECORDS_LOCK_FILE)? {
+            return Ok(lock);
+        }
+        if started_at.elapsed() >= timeout {
+            let message = format!("another command is reading the records in `{}`", dir.display());
+            return Err(CliError::new(ExitClass::Conflict, message)
+                .with_hint("try again when it has finished"));
+        }
+
+        slow_cluster::report_wait(OTHER_READER, started_at.elapsed());
+        tokio::time::sleep(LOCK_POLL_INTERVAL).await;
+    }
 }
 
 /// Takes the lock, or returns `None` if another process still holds it after `attempts` tries.
-async fn wait_for_lock(dir: &Path, name: &str, attempts: u32) -> Result<Option<Flock<File>>> {
+async fn wait_for_lock(dir: &Path, name: &str, attempts: u32) -> Result<Option<LockFile>> {
     for _ in 0..attempts {
         if let Some(lock) = try_lock(dir, name)? {
             return Ok(Some(lock));
@@ -436,17 +463,11 @@ async fn wait_for_lock(dir: &Path, name: &str, attempts: u32) -> Result<Option<F
 }
 
 /// Takes the lock, or returns `None` if another process holds it.
-fn try_lock(dir: &Path, name: &str) -> Result<Option<Flock<File>>> {
+fn try_lock(dir: &Path, name: &str) -> Result<Option<LockFile>> {
     let path = dir.join(name);
-    let file = File::options().create(true).truncate(false).write(true).open(&path);
-    let file = file.or_usage(format!("cannot open `{}`", path.display()))?;
-    match Flock::lock(file, FlockArg::LockExclusiveNonblock) {
-        Ok(lock) => Ok(Some(lock)),
-        Err((_, nix::errno::Errno::EWOULDBLOCK)) => Ok(None),
-        Err((_, error)) => {
-            Err(CliError::internal(format!("cannot lock `{}`: {error}", path.display())))
-        }
-    }
+    let lock = LockFile::open(&path).or_usage(format!("cannot open `{}`", path.display()))?;
+    let is_locked = lock.try_lock().or_internal(format!("cannot lock `{}`", path.display()))?;
+    Ok(is_locked.then_some(lock))
 }
 
 fn already_running_error(dir: &Path) -> CliError {

@@ -25,9 +25,12 @@ mod hub;
 mod output;
 mod plot;
 mod processes;
+mod python_package;
 mod reader;
 mod retired;
 mod signals;
+mod slow_cluster;
+mod staging;
 mod task_handlers;
 mod waiting;
 

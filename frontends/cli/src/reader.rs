@@ -9,8 +9,9 @@ use client::ClusterClient;
 
 use crate::args::GlobalArgs;
 use crate::context::{ClusterAccess, cluster_dir, is_running};
-use crate::embedded::{EmbeddedCluster, EmbeddedOptions};
+use crate::embedded::{EmbeddedCluster, EmbeddedOptions, OTHER_READER};
 use crate::error::{CliError, Result};
+use crate::slow_cluster;
 
 /// Reads a cluster's records, even while the cluster is stopped.
 pub struct RecordReader {
@@ -19,13 +20,19 @@ pub struct RecordReader {
     embedded: Option<EmbeddedCluster>,
 }
 
-/// How long to wait for a starting cluster, or for another reader.
+/// How long to retry if the cluster refuses connections, as it does just before it has stopped.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
-fn is_transient(error: &CliError) -> bool {
-    matches!(error.class(), ExitClass::Conflict | ExitClass::Unavailable)
+/// Returns for how long opening the records is retried after this error.
+fn retry_timeout(error: &CliError) -> Result<Duration> {
+    Ok(match error.class() {
+        // Another reader holds the lock, and may need a long time to open a large log.
+        ExitClass::Conflict => slow_cluster::timeout()?.max(OPEN_TIMEOUT),
+        ExitClass::Unavailable => OPEN_TIMEOUT,
+        _ => Duration::ZERO,
+    })
 }
 
 impl Deref for RecordReader {
@@ -49,6 +56,7 @@ impl RecordReader {
         loop {
             // Retry, because the cluster may be starting or stopping, or another reader may hold
             // the lock.
+            slow_cluster::wait_while_starting(&dir)?;
             let result = match is_running(&dir) {
                 true => ClusterAccess::read(&dir)?
                     .with_overrides(global)?
@@ -64,10 +72,13 @@ impl RecordReader {
                     }
                     return Ok(Self { client, embedded });
                 }
-                Err(error) if !is_transient(&error) || started_at.elapsed() > OPEN_TIMEOUT => {
-                    return Err(error);
+                Err(error) if started_at.elapsed() >= retry_timeout(&error)? => return Err(error),
+                Err(error) => {
+                    if error.class() == ExitClass::Conflict {
+                        slow_cluster::report_wait(OTHER_READER, started_at.elapsed());
+                    }
+                    tokio::time::sleep(RETRY_INTERVAL).await;
                 }
-                Err(_) => tokio::time::sleep(RETRY_INTERVAL).await,
             }
         }
     }

@@ -1,6 +1,9 @@
 //! The signals that ask this process to stop: SIGINT (Ctrl-C), SIGTERM, SIGQUIT (Ctrl-\) and SIGHUP
 //! (the terminal closes).
 
+use std::sync::{Arc, Mutex, Weak};
+use std::task::{Context, Waker};
+
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::error::{ErrorContext, Result};
@@ -11,9 +14,15 @@ pub const EXIT_INTERRUPTED: i32 = 130;
 /// Signals that stay ignored if they were ignored at the start. `nohup` starts programs that way.
 const IGNORABLE_SIGNALS: [SignalKind; 2] = [SignalKind::hangup(), SignalKind::quit()];
 
+/// The lock is held while a command waits for a signal.
+type Listeners = tokio::sync::Mutex<Vec<(SignalKind, Signal)>>;
+
+/// The listeners of the newest [`Signals`].
+static NEWEST_LISTENERS: Mutex<Weak<Listeners>> = Mutex::new(Weak::new());
+
 /// A listener for the signals that ask this process to stop.
 pub struct Signals {
-    listeners: Vec<(SignalKind, Signal)>,
+    listeners: Arc<Listeners>,
 }
 
 impl Signals {
@@ -26,7 +35,10 @@ impl Signals {
         let kinds =
             [SignalKind::interrupt(), SignalKind::terminate()].into_iter().chain(optional_kinds);
         let listen = |kind| Ok((kind, signal(kind).or_internal("cannot listen for signals")?));
-        Ok(Self { listeners: kinds.map(listen).collect::<Result<_>>()? })
+        let listeners = Arc::new(Listeners::new(kinds.map(listen).collect::<Result<_>>()?));
+
+        *api::lock(&NEWEST_LISTENERS) = Arc::downgrade(&listeners);
+        Ok(Self { listeners })
     }
 
     /// Waits for `work`. If a signal arrives first, the process exits.
@@ -41,16 +53,28 @@ impl Signals {
     /// terminal causes two SIGHUPs, from the kernel and from the shell, and the second would end
     /// this process before its jobs have saved.
     pub async fn wait(&mut self) {
-        std::future::poll_fn(|context| {
-            let has_arrived = |(_, signal): &mut (_, Signal)| signal.poll_recv(context).is_ready();
-            match self.listeners.iter_mut().any(has_arrived) {
-                true => std::task::Poll::Ready(()),
-                false => std::task::Poll::Pending,
-            }
+        let mut listeners = self.listeners.lock().await;
+        std::future::poll_fn(|context| match has_signal_arrived(&mut listeners, context) {
+            true => std::task::Poll::Ready(()),
+            false => std::task::Poll::Pending,
         })
         .await;
-        self.listeners.retain(|(kind, _)| *kind != SignalKind::hangup());
+        listeners.retain(|(kind, _)| *kind != SignalKind::hangup());
     }
+}
+
+/// Ends the process if a signal has arrived that the command is not waiting for. Commands postpone
+/// signals during short steps, which must not make Ctrl-C useless if such a step takes minutes.
+pub fn exit_if_unhandled() {
+    let Some(listeners) = api::lock(&NEWEST_LISTENERS).upgrade() else { return };
+    let Ok(mut listeners) = listeners.try_lock() else { return };
+    if has_signal_arrived(&mut listeners, &mut Context::from_waker(Waker::noop())) {
+        std::process::exit(EXIT_INTERRUPTED);
+    }
+}
+
+fn has_signal_arrived(listeners: &mut [(SignalKind, Signal)], context: &mut Context<'_>) -> bool {
+    listeners.iter_mut().any(|(_, signal)| signal.poll_recv(context).is_ready())
 }
 
 /// Parses the mask of ignored signals from the content of /proc/PID/status.

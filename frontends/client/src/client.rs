@@ -11,6 +11,7 @@ use api::diagnosis::finding::FlightReport;
 use api::pb;
 use api::pb::cluster_client::ClusterClient as Rpc;
 use api::protocol::command::{Command, RecordWithVersion};
+use api::protocol::connect::REPEATED_SINCE_KEY;
 use api::protocol::events::ModelArtifact;
 use api::protocol::query::{Condition, Operator};
 use api::random::random_hex;
@@ -25,10 +26,15 @@ use coordinator_core::kinds::RecordOf;
 use coordinator_core::kinds::model::{self, Model};
 use futures::future::BoxFuture;
 use serde::de::{DeserializeOwned, IgnoredAny};
+use tokio::time::Instant;
+use tonic::Request;
+use tonic::metadata::MetadataValue;
+use tonic::transport::Channel;
 
-use crate::coordinators::{CoordinatorPool, STATUS_TIMEOUT};
+use crate::coordinators::{CoordinatorPool, REQUEST_TIMEOUT, STATUS_TIMEOUT};
 use crate::error::{ClientError, Result};
 use crate::isolated_folder::IsolatedFolder;
+use crate::patience::Patience;
 use crate::points::Outbox;
 use crate::status::ClusterStatus;
 use crate::stream::{EventStream, LineStream, follow_events, follow_lines};
@@ -63,9 +69,24 @@ impl ClusterClient {
     /// # Errors
     /// `Unreachable` if none responds; `Denied` if the token is refused.
     pub async fn connect(addresses: &[Address], tls: &TlsSection, token: Secret) -> Result<Self> {
-        let client = Self::new(addresses, tls, &token)?;
-        client.coordinators.refresh_members().await?;
-        Ok(client)
+        Self::new(addresses, tls, &token)?.connected().await
+    }
+
+    /// Connects now instead of on first use, and discovers the other coordinators.
+    ///
+    /// # Errors
+    /// See [`ClusterClient::connect`].
+    pub async fn connected(self) -> Result<Self> {
+        self.coordinators.refresh_members().await?;
+        Ok(self)
+    }
+
+    /// Makes requests wait for coordinators that are starting or overloaded. This suits a command
+    /// that a user can interrupt, but not a server whose own clients expect a timely error.
+    #[must_use]
+    pub fn with_patience(mut self, patience: Patience) -> Self {
+        self.coordinators.patience = Some(patience);
+        self
     }
 
     /// Creates a client that connects on first use. `token` may be an API key. Must be called
@@ -129,7 +150,17 @@ impl ClusterClient {
                 user: Some(self.caller().user.clone()),
             };
 
-            let send_rpc = async |mut rpc: Rpc<_>, request| rpc.execute(request).await;
+            let started_at = Instant::now();
+            let commit_index = self.coordinators.known_commit_index();
+            let send_rpc = |mut rpc: Rpc<Channel>, mut request: Request<pb::ExecuteRequest>| async move {
+                // The cluster remembers only recent request ids. The index tells the leader whether
+                // it would still recognize this one.
+                if started_at.elapsed() > REQUEST_TIMEOUT {
+                    let index = MetadataValue::from(commit_index);
+                    request.metadata_mut().insert(REPEATED_SINCE_KEY, index);
+                }
+                rpc.execute(request).await
+            };
             let reply: pb::ExecuteReply = self.coordinators.call(request, send_rpc).await?;
             if self.prints_notices {
                 reply.notices.iter().for_each(|notice| store::unlisted_buckets::print_once(notice));
@@ -308,7 +339,12 @@ impl ClusterClient {
     pub async fn status(&self) -> Result<ClusterStatus> {
         let request = pb::StatusRequest { ask_members: true, ask_hosts: false };
         let send_rpc = async |mut rpc: Rpc<_>, request| rpc.status(request).await;
-        let replies = self.coordinators.call_all(request, send_rpc, STATUS_TIMEOUT).await?;
+        let replies = match self.coordinators.call_all(request, send_rpc, STATUS_TIMEOUT).await {
+            Err(ClientError::Unreachable { .. }) if self.coordinators.patience.is_some() => {
+                vec![self.coordinators.first_status(request).await?]
+            }
+            replies => replies?,
+        };
         Ok(ClusterStatus::from_replies(&replies))
     }
 

@@ -3,7 +3,7 @@
 //! request starts with the winner, so an unresponsive coordinator costs that delay only once.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -15,11 +15,15 @@ use api::protocol::members::AddressBook;
 use api::{Address, pb};
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use store::SigningKeys;
-use tokio::time::{Instant, sleep_until, timeout_at};
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
-use crate::error::{ClientError, Result, is_no_majority, is_retryable, most_informative_failure};
+use crate::error::{
+    ClientError, Result, came_from_coordinator, is_no_majority, is_retryable,
+    most_informative_failure,
+};
+use crate::patience::{Liveness, Patience, REVIEW_INTERVAL, is_worth_waiting};
 
 /// How long to wait for a response before also trying the next coordinator. Most responses are
 /// faster.
@@ -29,7 +33,7 @@ const HEDGE_DELAY: Duration = Duration::from_millis(300);
 const OTHER_RESPONSES_WAIT: Duration = Duration::from_millis(300);
 /// The request timeout. It spans several elections, and exceeds the coordinator's own timeout so
 /// that the coordinator's error message arrives.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
+pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 /// The initial delay before retrying a coordinator that failed.
 const MIN_BACKOFF: Duration = Duration::from_millis(100);
 /// The longest delay between retries.
@@ -66,6 +70,10 @@ pub(crate) struct CoordinatorPool {
     pub(crate) caller: Arc<api::caller::Caller>,
     /// The index of the coordinator that responded most recently.
     preferred_index: Arc<AtomicUsize>,
+    /// The highest index of the Raft log that a coordinator has reported as committed.
+    commit_index: Arc<AtomicU64>,
+    /// Without this, a request fails at its timeout even if the coordinators are only slow.
+    pub(crate) patience: Option<Patience>,
 }
 
 impl CoordinatorPool {
@@ -88,15 +96,14 @@ impl CoordinatorPool {
             keys,
             caller: Arc::default(),
             preferred_index: Arc::default(),
+            commit_index: Arc::default(),
+            patience: None,
         })
     }
 
     /// Fetches the member list, so that later requests can also go to new coordinators.
     pub(crate) async fn refresh_members(&self) -> Result<()> {
-        let send_rpc = async |mut rpc: Rpc<_>, request| rpc.status(request).await;
-        // `false`: try each coordinator only once.
-        let reply =
-            self.call_hedged(pb::StatusRequest::default(), send_rpc, STATUS_TIMEOUT, false).await?;
+        let reply = self.first_status(pb::StatusRequest::default()).await?;
         let members: Vec<Address> =
             reply.members.iter().flat_map(|it| it.address.parse()).collect();
 
@@ -113,11 +120,29 @@ impl CoordinatorPool {
         Ok(())
     }
 
+    /// Returns the status of the first coordinator that responds. Fails at once if all are absent.
+    pub(crate) async fn first_status(&self, request: pb::StatusRequest) -> Result<pb::StatusReply> {
+        let send_rpc = async |mut rpc: Rpc<_>, request| rpc.status(request).await;
+        let reply = self.call_hedged(request, send_rpc, STATUS_TIMEOUT, false).await?;
+        self.commit_index.fetch_max(reply.commit_index, Ordering::Relaxed);
+        Ok(reply)
+    }
+
+    /// Returns an index that the Raft log has already reached.
+    pub(crate) fn known_commit_index(&self) -> u64 {
+        self.commit_index.load(Ordering::Relaxed)
+    }
+
     /// Records the current members in `address_book`, and keeps it up to date.
     pub(crate) fn set_address_book(&self, address_book: AddressBook) {
         let mut membership = self.lock_membership();
         address_book.save_members(membership.version, &membership.members);
         membership.address_book = address_book;
+    }
+
+    /// Returns a clone whose requests fail at their timeout.
+    pub(crate) fn without_patience(&self) -> Self {
+        Self { patience: None, ..self.clone() }
     }
 
     /// Returns whether all other clones have been dropped.
@@ -141,7 +166,8 @@ impl CoordinatorPool {
     }
 
     /// Tries the coordinators in turn until one responds, starting with the one that responded most
-    /// recently. Without `should_retry`, each is tried only once.
+    /// recently. Without `should_retry`, the request ends as soon as each has failed once. With
+    /// [`Patience`], it continues in both cases while the coordinators are only slow.
     async fn call_hedged<Q, A, F, Fut>(
         &self,
         request: Q,
@@ -163,20 +189,23 @@ impl CoordinatorPool {
         let count = self.lock_membership().connections.len();
         let first_index = self.preferred_index.load(Ordering::Relaxed);
         let mut untried = (0..count).map(|offset| (first_index + offset) % count).peekable();
-        let mut next_send_at = Instant::now();
-        let deadline = next_send_at + timeout;
+        let started_at = Instant::now();
+        let deadline = started_at + timeout;
+        let mut next_send_at = started_at;
         let mut give_up_at = deadline;
 
         let mut in_flight = FuturesUnordered::new();
+        // The start of each attempt that is in flight.
+        let mut sent_at: BTreeMap<usize, Instant> = BTreeMap::new();
         // The failed coordinators, each with the time of its next attempt.
         let mut retry_queue: VecDeque<(Instant, usize)> = VecDeque::new();
         let mut backoff = MIN_BACKOFF;
         // The latest failure of each coordinator.
         let mut failures: BTreeMap<usize, Status> = BTreeMap::new();
 
-        while !in_flight.is_empty() || !retry_queue.is_empty() || untried.peek().is_some() {
+        loop {
             let retry_at = retry_queue.front().map_or(give_up_at, |(at, _)| *at);
-            tokio::select! {
+            let next_index = tokio::select! {
                 biased;
                 Some((index, response)) = in_flight.next() => match response {
                     Ok(response) => {
@@ -188,35 +217,53 @@ impl CoordinatorPool {
                     }
                     Err(status) => {
                         next_send_at = Instant::now();
-                        if should_retry {
-                            retry_queue.push_back((next_send_at + backoff, index));
-                            backoff = (backoff * 2).min(MAX_BACKOFF);
-                        }
+                        retry_queue.push_back((next_send_at + backoff, index));
+                        backoff = (backoff * 2).min(MAX_BACKOFF);
+                        sent_at.remove(&index);
                         failures.insert(index, status);
                         give_up_at = match most_informative_failure(&failures) {
+                            _ if !should_retry && failures.len() == count => next_send_at,
                             Some(failure) if is_no_majority(failure) => {
                                 give_up_at.min(next_send_at + OTHER_RESPONSES_WAIT)
                             }
                             _ => deadline,
                         };
+                        None
                     }
                 },
                 () = sleep_until(next_send_at), if untried.peek().is_some() => {
-                    in_flight.extend(untried.next().map(&send_to));
                     next_send_at = Instant::now() + HEDGE_DELAY;
+                    untried.next()
                 }
                 () = sleep_until(retry_at), if !retry_queue.is_empty() => {
-                    in_flight.extend(retry_queue.pop_front().map(|(_, index)| send_to(index)));
+                    retry_queue.pop_front().map(|(_, index)| index)
                 }
-                () = sleep_until(give_up_at) => break,
+                () = sleep(REVIEW_INTERVAL) => None,
+            };
+
+            let waited = started_at.elapsed();
+            let liveness = |index: usize| {
+                Liveness::classify(failures.get(&index), sent_at.get(&index).map(Instant::elapsed))
+            };
+            let is_only_slow = is_worth_waiting(&Vec::from_iter((0..count).map(liveness)));
+            let failure = most_informative_failure(&failures);
+
+            let patience = self.patience.filter(|it| is_only_slow && waited < it.limit);
+            if let Some(patience) = patience {
+                patience.report(&self.addresses(), waited, failure);
+            } else if Instant::now() >= give_up_at {
+                // A refusal by one coordinator does not explain why a silent one was given up.
+                let failure = failure.filter(|it| !is_only_slow || came_from_coordinator(it));
+                let timed_out = timeout_status(waited);
+                let status = failure.unwrap_or(&timed_out);
+                return Err(ClientError::from_status(&self.addresses(), status));
+            }
+
+            if let Some(index) = next_index {
+                sent_at.insert(index, Instant::now());
+                in_flight.push(send_to(index));
             }
         }
-
-        let timed_out = timeout_status(timeout);
-        Err(ClientError::from_status(
-            &self.addresses(),
-            most_informative_failure(&failures).unwrap_or(&timed_out),
-        ))
     }
 
     /// Sends the request to all coordinators at once. Returns the responses that arrive within
@@ -275,7 +322,7 @@ impl CoordinatorPool {
     }
 }
 
-fn timeout_status(timeout: Duration) -> Status {
+pub(crate) fn timeout_status(timeout: Duration) -> Status {
     Status::deadline_exceeded(format!("no response within {} s", timeout.as_secs()))
 }
 

@@ -138,7 +138,7 @@ pub(crate) fn most_informative_failure(failures: &BTreeMap<usize, Status>) -> Op
 }
 
 /// Returns whether a coordinator sent the status. Such a status has no local source error.
-fn came_from_coordinator(status: &Status) -> bool {
+pub(crate) fn came_from_coordinator(status: &Status) -> bool {
     status.source().is_none() && status.code() != Code::DeadlineExceeded
 }
 

@@ -220,7 +220,9 @@ impl ClusterClient {
             Err(status) => Ok(tonic::Response::new(Err(status))),
         };
         let request = pb::FeaturesRequest { group: group.to_owned(), json };
-        let reply = self.coordinators.call(request, send_rpc).await?;
+        // The leader remembers a write's idempotency key only for a while, so a much later attempt
+        // could be applied twice.
+        let reply = self.coordinators.without_patience().call(request, send_rpc).await?;
 
         let reply = reply.map_err(|status| BatchError {
             error: ClientError::from_status(&[], &status),

@@ -26,7 +26,8 @@ impl ClusterClient {
     /// them in `address_book`.
     #[must_use]
     pub fn with_member_discovery(self, address_book: AddressBook) -> Self {
-        let coordinators = self.coordinators.clone();
+        // Nobody waits for these requests, so they must not report progress.
+        let coordinators = self.coordinators.without_patience();
         coordinators.set_address_book(address_book);
 
         tokio::spawn(async move {

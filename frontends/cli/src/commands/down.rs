@@ -12,10 +12,10 @@ use crate::args::GlobalArgs;
 use crate::context::{ClusterAccess, LOCK_FILE, cluster_dir, is_running};
 use crate::embedded::STOPPING_FILE;
 use crate::error::{CliError, ErrorContext, Result};
-use crate::{output, waiting};
+use crate::{output, slow_cluster, waiting};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// A starting cluster writes its process id within this many polls.
+/// A starting cluster of an earlier release writes its process id within this many polls.
 const MAX_POLLS: u32 = 200;
 
 /// Stops the cluster as Ctrl-C would, and waits until its process has exited.
@@ -60,6 +60,7 @@ pub async fn down(global: &GlobalArgs) -> Result<()> {
 /// Returns the id of the cluster's process, or `None` if the cluster is not running.
 async fn find_cluster_pid(global: &GlobalArgs, dir: &Path) -> Result<Option<Pid>> {
     for _ in 0..MAX_POLLS {
+        slow_cluster::wait_while_starting(dir)?;
         let access = ClusterAccess::read(dir);
         if !is_running(dir) {
             let is_multi_host =

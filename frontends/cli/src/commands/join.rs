@@ -200,7 +200,8 @@ async fn enrol(invitation: &Invitation, name: &Name, dir: &Path, config_path: &P
     // Create the folder before the request, so that a failure here does not waste a use of the
     // invitation.
     create_private_folder(dir)?;
-    let mut enrolment = client::join(invitation, &tls, &key).await?;
+    let mut enrolment =
+        client::join(invitation, &tls, &key, crate::slow_cluster::patience()?).await?;
     // Without a cluster token in the response, the worker authenticates with its own key.
     if enrolment.token.reveal().is_empty() {
         enrolment.token = key_text;

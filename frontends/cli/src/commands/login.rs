@@ -76,7 +76,8 @@ pub async fn save_login(
 
     let mut tls =
         TlsSection { ca: ca.map(Path::to_owned).unwrap_or_default(), ..TlsSection::default() };
-    let client = ClusterClient::connect(&coordinators, &tls, key.to_token()).await.map_err(
+    let client = ClusterClient::new(&coordinators, &tls, &key.to_token())?;
+    let client = client.with_patience(crate::slow_cluster::patience()?).connected().await.map_err(
         |error| match ca {
             None if matches!(error, client::ClientError::Unreachable { .. }) => {
                 CliError::from(error)

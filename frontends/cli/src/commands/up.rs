@@ -13,7 +13,6 @@ use crate::error::Result;
 use crate::signals::{EXIT_INTERRUPTED, Signals};
 use crate::{http, output};
 
-const CONNECT_RETRIES: u32 = 10;
 /// How many times to check whether an HTTP port is open.
 const HTTP_ATTEMPTS: u32 = 20;
 const HTTP_POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -61,6 +60,7 @@ pub async fn up(global: &GlobalArgs, args: &UpArgs) -> Result<()> {
     let url = tokio::select! {
         url = wait_until_ready(&access, args.workers) => url?,
         error = cluster.wait_for_failure() => return Err(error),
+        () = signals.wait() => return signals.or_exit(cluster.stop()).await,
     };
 
     let http_status = match &url {
@@ -122,14 +122,7 @@ async fn wait_for_workers(client: &ClusterClient, count: u32) {
 /// Waits until a leader responds. Returns an HTTP URL, or `None` if other programs occupy all the
 /// HTTP ports.
 async fn wait_until_ready(access: &ClusterAccess, workers: u32) -> Result<Option<String>> {
-    // On a busy machine, coordinators that have just started may miss the first calls.
-    let mut client = access.connect().await;
-    for _ in 0..CONNECT_RETRIES {
-        if client.is_err() {
-            client = access.connect().await;
-        }
-    }
-    let client = client?;
+    let client = access.connect().await?;
     client.workers().await?;
 
     // Workers check the store before they connect, which can be slow. Ignore a timeout, because a

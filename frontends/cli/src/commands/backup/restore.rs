@@ -33,7 +33,7 @@ use crate::certificates::create_private_folder;
 use crate::commands::team::location_uri;
 use crate::context::{DEFAULT_DIR, load_config};
 use crate::error::{CliError, ErrorContext, Result};
-use crate::output;
+use crate::{output, slow_cluster};
 
 /// How long to wait for a coordinator of the original cluster to accept a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -493,7 +493,8 @@ async fn check_original_cluster_stopped(
     let client = token
         .and_then(|token| ClusterClient::new(&original_coordinators, &config.tls, &token).ok());
     let status_result = match client {
-        Some(client) => Some(client.status().await),
+        // A cluster that is only slow must not count as stopped.
+        Some(client) => Some(client.with_patience(slow_cluster::patience()?).status().await),
         None => None,
     };
 

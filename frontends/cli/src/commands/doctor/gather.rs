@@ -116,7 +116,7 @@ async fn find_store_error(config: &ClusterConfig) -> Option<String> {
 
 async fn query_cluster(access: &ClusterAccess, facts: &mut DoctorFacts) {
     // List the workers before examining the hosts, so that every listed worker is examined.
-    if let Ok(client) = access.connect().await {
+    if let Ok(client) = access.connect_without_waiting().await {
         facts.status = client.status().await.ok();
         if facts.status.as_ref().is_some_and(|it| it.has_majority()) {
             // The empty name selects no project.

@@ -16,7 +16,7 @@ use crate::args::GlobalArgs;
 use crate::context::{ClusterAccess, read_config};
 use crate::output;
 
-/// Limits each query, including its connection, so that a stuck host cannot hold up a submission.
+/// Limits the query for the hosts' reports, so that a stuck host cannot hold up a submission.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Returns the resources of the cluster's workers, or of this host for a local run.
@@ -26,11 +26,9 @@ pub async fn find_resources(global: &GlobalArgs) -> Vec<HostResources> {
         return vec![worker::detect_local_resources(gpus.as_ref()).await];
     }
 
-    let query = async {
-        let client = connect_if_running(global).await?;
-        requests::job::worker_resources(&client).await.ok()
-    };
-    timeout(QUERY_TIMEOUT, query).await.ok().flatten().unwrap_or_default()
+    // Wait for a slow coordinator, because the job's plan depends on the response.
+    let Some(client) = connect_if_running(global).await else { return Vec::new() };
+    requests::job::worker_resources(&client).await.unwrap_or_default()
 }
 
 /// Prints and returns the reasons why the job's model could not be saved or served.
