@@ -5,7 +5,7 @@ and after `cluster env`, and as `cohort_sdk` in an environment that takes the pl
 It also leads MLflow from the ARN of a tracking server to the cluster.
 
 In a job, it also lets the program import the worker's package as `cohort`, and starts `cluster run --recover`
-and warm restarts.
+and warm restarts. After `cluster env`, it lets Python import the package that this command has unpacked.
 
 Every Python of the user gets it, even Python 2. So it needs no newer syntax, and imports little."""
 
@@ -21,6 +21,8 @@ IS_OF_WORKER = os.path.exists(os.path.join(HERE, LOCAL_RANK + ".py"))
 # Another file beside this one names the folder with the worker's package.
 PACKAGE = os.path.join(HERE, "cohort_package")
 PACKAGE_NAMES = ("cohort", "_cohort") if IS_OF_WORKER else ()
+# `cluster env` names the folder with its package in this file.
+USER_PACKAGE = os.path.join(HERE, "cohort_user_package")
 
 
 def endpoint():
@@ -239,6 +241,50 @@ class Finder:
         return spec
 
 
+class UserPackageFinder:
+    """Finds the package of `cluster env`, if Python has no other `cohort`, such as that of the wheel."""
+
+    def __init__(self):
+        self.is_searching = False
+
+    def find_spec(self, name, path, target=None):
+        if name != "cohort" or self.is_searching or is_in_job():
+            return None
+        import importlib.machinery
+        import importlib.util
+
+        self.is_searching = True
+        try:
+            spec = importlib.util.find_spec(name)
+        finally:
+            self.is_searching = False
+        if spec and not is_plain_folder(spec):
+            return spec
+
+        try:
+            with open(USER_PACKAGE, "rb") as file:
+                folder = os.fsdecode(file.read())
+        except OSError:
+            return spec
+        return importlib.machinery.PathFinder.find_spec(name, [folder]) or spec
+
+
+def is_in_job():
+    """A job can inherit a shell's PYTHONPATH, but must get the package of its worker."""
+    folders = os.environ.get("PYTHONPATH", "").split(os.pathsep)
+    return any(os.path.exists(os.path.join(folder, "cohort_package")) for folder in folders)
+
+
+def is_plain_folder(spec):
+    """Python takes any folder named `cohort` for a package, even a clone of the repository."""
+    import glob
+
+    folders = spec.submodule_search_locations
+    if spec.has_location or not folders:
+        return False
+    return not any(glob.glob(os.path.join(glob.escape(folder), "*.py")) for folder in folders)
+
+
 def load_next():
     """Python loads only one `sitecustomize`, and the user or the distribution may have one."""
     sys.path[:] = [folder for folder in sys.path if os.path.abspath(folder) != HERE]
@@ -254,6 +300,8 @@ def load_next():
 
 if sys.version_info >= (3, 4):
     sys.meta_path.insert(0, Finder())
+    if os.path.exists(USER_PACKAGE):
+        sys.meta_path.insert(0, UserPackageFinder())
     if IS_OF_WORKER and "COHORT_UNLAUNCHED" in os.environ:
         __import__(LOCAL_RANK)
 

@@ -23,6 +23,8 @@ Argument = str | int | float | os.PathLike[str]
 Option = Argument | Sequence[Argument] | Mapping[str, Argument] | None
 
 WHEEL_NAME = "cohort-cluster"
+# If `cluster env` has unpacked this package, this file beside it holds the path of that `cluster`.
+PROGRAM_FILE = "cohort-program"
 # Flags accepted by every command.
 GLOBAL_FLAGS = ("dir", "config", "project")
 CONTROL_CHARACTERS = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]")
@@ -56,10 +58,15 @@ def find() -> str:
     if configured_path := os.environ.get("COHORT_PROGRAM"):
         return configured_path
 
-    for wheel in metadata.distributions(name=WHEEL_NAME, path=[str(Path(__file__).parents[2])]):
+    install_dir = Path(__file__).parents[2]
+    for wheel in metadata.distributions(name=WHEEL_NAME, path=[str(install_dir)]):
         for file in wheel.files or ():
             if file.name == "cluster" and (executable := shutil.which(str(file.locate()))):
                 return executable
+
+    with suppress(OSError):
+        if executable := shutil.which(os.fsdecode((install_dir / PROGRAM_FILE).read_bytes())):
+            return executable
 
     if executable := shutil.which("cluster"):
         return executable

@@ -15,6 +15,9 @@ pub struct EnvArgs {
     /// Also put a `docker` on the PATH that builds, tags and pushes in the cluster, without a Docker daemon.
     #[arg(long)]
     pub docker: bool,
+    /// Print no variables, but make `import cohort` work in this Python permanently. Needs no cluster.
+    #[arg(long, value_name = "PYTHON", conflicts_with_all = ["user", "docker"])]
+    pub install_into: Option<PathBuf>,
 }
 
 /// Arguments of `cluster certs`.

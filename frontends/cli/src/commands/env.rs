@@ -1,5 +1,7 @@
-//! `cluster env` prints the environment variables that point AWS and MLflow clients at the cluster.
+//! `cluster env` prints the environment variables that point AWS and MLflow clients at the cluster,
+//! and that let Python import the package `cohort`.
 
+use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 use api::ExitClass;
@@ -14,9 +16,11 @@ use crate::args::{EnvArgs, GlobalArgs};
 use crate::certificates::{create_private_folder, write_private};
 use crate::context::{ClusterAccess, cluster_dir};
 use crate::error::{CliError, ErrorContext, Result};
-use crate::{http, output};
+use crate::{http, output, python_package};
 
 const S3_ENDPOINT_VARIABLE: &str = "AWS_ENDPOINT_URL_S3";
+/// The file in which `sitecustomize.py` looks for the folder of the package `cohort`.
+const PACKAGE_LINK_FILE: &str = "cohort_user_package";
 
 /// Where Debian, Red Hat and SUSE keep the public certificate authorities.
 const SYSTEM_BUNDLES: [&str; 3] = [
@@ -27,6 +31,10 @@ const SYSTEM_BUNDLES: [&str; 3] = [
 
 /// Writes the SageMaker SDK's support files, and prints `export` lines for a shell.
 pub async fn env(global: &GlobalArgs, args: &EnvArgs) -> Result<()> {
+    if let Some(python) = &args.install_into {
+        return install_package(global, python);
+    }
+
     let (access, mut store) = ClusterAccess::find(global)?;
     let client = access.connect().await?;
     let credential = access.credential()?;
@@ -116,7 +124,8 @@ pub async fn env(global: &GlobalArgs, args: &EnvArgs) -> Result<()> {
     let python_dir = settings_file.with_file_name("python");
     create_private_folder(&python_dir)?;
     write_private(&python_dir.join("sitecustomize.py"), python::script("sdk.py").as_bytes())?;
-    let current_paths = std::env::var("PYTHONPATH").ok();
+    link_package(&python_dir)?;
+    let current_paths = std::env::var_os("PYTHONPATH").map(|it| it.to_string_lossy().into_owned());
     let current_paths = current_paths.iter().flat_map(|paths| paths.split(':')).map(Path::new);
     let paths = current_paths.filter(|path| *path != python_dir && !path.as_os_str().is_empty());
     let paths = std::env::join_paths([&*python_dir].into_iter().chain(paths));
@@ -160,6 +169,31 @@ pub async fn env(global: &GlobalArgs, args: &EnvArgs) -> Result<()> {
         return Ok(());
     }
     print_exports(variables)
+}
+
+/// Unpacks the package `cohort`, and tells the `sitecustomize.py` in `python_dir` where it is.
+fn link_package(python_dir: &Path) -> Result<()> {
+    if python_package::is_provided_by_worker() {
+        return Ok(());
+    }
+
+    // The home folder may be missing or read-only, as in a container.
+    let folder = python_package::unpack_for_user().or_else(|_| {
+        let folder = python_dir.join("package");
+        python_package::unpack(&folder).map(|()| folder)
+    })?;
+    write_private(&python_dir.join(PACKAGE_LINK_FILE), folder.as_os_str().as_bytes())
+}
+
+fn install_package(global: &GlobalArgs, python: &Path) -> Result<()> {
+    let path_file = python_package::install_into(python)?;
+    let text = format!(
+        "`{}` can now import cohort; to undo this, delete `{}`",
+        python.display(),
+        path_file.display()
+    );
+    output::print_result(global, &serde_json::json!({ "file": path_file }), &text);
+    Ok(())
 }
 
 fn print_exports(variables: Vec<(&str, String)>) -> Result<()> {
