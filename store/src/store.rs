@@ -39,7 +39,7 @@ use crate::encryption::keyring::Keyring;
 use crate::encryption::sealing::is_encrypted;
 use crate::encryption::store_key::StoreKey;
 use crate::error::{ErrorContext, StoreError, StoreLocation};
-use crate::{broker, local, s3};
+use crate::{broker, local, nfs, s3};
 
 /// Largest object that [`Store::get`] reads into memory. Larger ones are read by ranges.
 const MAX_GET_BYTES: u64 = 16 << 30;
@@ -119,9 +119,10 @@ impl Store {
                     Some("") => (Arc::new(broker::BrokeredStore), path.to_owned()),
                     _ => local::open(uri, path)?,
                 };
+            let nfs_root = nfs::is_nfs(&folder).then(|| folder.clone());
             let location = Arc::new(StoreLocation::Folder(folder));
             let marker = config.mark.clone().filter(|_| uri == config.uri);
-            let mount = MountedFolder::new(inner, marker);
+            let mount = MountedFolder::new(inner, marker, nfs_root);
             let store = Self::from_parts(
                 Arc::new(mount.clone()),
                 Path::default(),

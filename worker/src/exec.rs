@@ -11,6 +11,7 @@ mod channels;
 mod confinement;
 pub(crate) mod container;
 mod driver;
+mod growth;
 mod image;
 mod model;
 mod module;
@@ -248,6 +249,7 @@ impl Executor {
         let _ = set_pdeathsig(Signal::SIGKILL);
         let plan: ExecPlan = serde_json::from_reader(io::stdin())?;
         cache::set_size_limit(plan.cache_size);
+        replica::set_startup_pipe(plan.replica.as_ref());
         if let Some(confinement) = &plan.confinement {
             confinement
                 .restrict_fetching(&plan)
@@ -432,7 +434,9 @@ impl ExecSteps for ExecPlan {
         });
         if let Some(container) = &self.container {
             let data_paths = inputs.paths_to_expose().map(|(_, path)| path);
-            let mounted_paths = data_paths.chain(&self.models).chain(&package);
+            let local_changes = self.working_overlay.as_ref().and_then(|it| it.local_changes_dir());
+            let mounted_paths =
+                data_paths.chain(&self.models).chain(&package).chain(&local_changes);
             let container_state = container.enter(&argv, mounted_paths)?;
             // Make Cohort's Python package read-only, because programs outside the image run the
             // same files.

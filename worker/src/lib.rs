@@ -17,6 +17,7 @@ mod credentials;
 mod descriptors;
 mod error;
 mod exec;
+mod file_copy;
 mod host;
 mod model_server;
 pub mod offload;

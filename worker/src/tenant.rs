@@ -139,6 +139,7 @@ impl TaskTenancy {
             Jail::new(
                 &tenant,
                 context.folders.folder(&task.workload),
+                context.folders.local_folder(&task.workload),
                 store_dir,
                 secret_paths.clone(),
             )

@@ -33,6 +33,7 @@ use crate::host::folder::WorkerFolder;
 use crate::host::health::{GpuTest, HealthCheckRunner, HostCheck, LazyGpuTest};
 use crate::host::leave::{LeaveReason, LeaveReasons, task_grace_period};
 use crate::host::notice::{NoticeWatcher, ReclaimNotice, Urgency};
+use crate::host::overlay_disk::OverlayScratch;
 use crate::host::resources::{self, ResourceSources};
 use crate::host::usage::GpuMeter;
 use crate::offload::OffloadHost;
@@ -153,8 +154,10 @@ impl Worker {
         let diagnostics_writer = DiagnosticsWriter::new(stores.clone());
         let archiver =
             OutputArchiver::start(stores.clone(), folder.logs_dir(), spooler.upload_ready.clone());
-        let folders =
-            Arc::new(RunFolders::new(options.dir.join("runs"), stores, options.name.clone()));
+        let overlay_scratch = create_overlay_scratch(options.dir.clone()).await?;
+        let folders = RunFolders::new(options.dir.join("runs"), stores, options.name.clone())
+            .with_overlay_root(overlay_scratch.as_ref().map(|it| it.folder().to_owned()));
+        let folders = Arc::new(folders);
         let _cleaner =
             CacheCleaner::start(&folders.cache("images"), &options.dir, config.worker.cache_size)
                 .map_err(thread_error)?;
@@ -289,6 +292,12 @@ async fn open_folder(dir: PathBuf) -> Result<WorkerFolder, WorkerError> {
     });
     let join_error = |error| WorkerError::io("open", path, std::io::Error::other(error));
     result.await.map_err(join_error)?
+}
+
+/// Creates a local folder for overlays, if the worker's own cannot hold their changes.
+async fn create_overlay_scratch(dir: PathBuf) -> Result<Option<OverlayScratch>, WorkerError> {
+    let result = tokio::task::spawn_blocking(move || OverlayScratch::create_if_needed(&dir)).await;
+    result.map_err(|error| WorkerError::Bug(error.to_string()))?
 }
 
 /// Opens the worker's cgroups and deletes those left by the previous run.

@@ -18,6 +18,7 @@
 //!    synced.json              the files that the run published or received (`synced.rs`)
 //!    requests, published      its clients' publish requests, and whether they made any
 //!    upper                    the run's changes; without an overlay, `copy` holds everything that it sees
+//!    host                     the host that has these changes, if `upper` links to a local disk (`local_changes.rs`)
 //!    mask                     a link to a temporary folder: the entries that are hidden or shown as links
 //!    folder, copies           links to the user's folder and to `kept/RUN`, for clients that the run starts
 //!    shared/real              the user's folder itself, as the target of these links
@@ -27,6 +28,7 @@ mod appends;
 mod best;
 mod compare;
 mod journal;
+mod local_changes;
 mod merge;
 mod moves;
 mod publish;
@@ -49,12 +51,17 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use api::TaskId;
 use api::protocol::environment::{PRIVATE_COPIES_LINK, PRIVATE_FOLDER_LINK};
 use api::spec::command::FolderIsolation;
+use nix::fcntl::AT_FDCWD;
+use nix::sys::stat::{UtimensatFlags, utimensat};
+use nix::sys::time::TimeSpec;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
+use store::LockFile;
 
 use self::appends::AppendWatchGuard;
 use self::best::Objective;
 pub use self::best::{ContestedFile, keep_best_files};
+use self::local_changes::MissingChanges;
 use self::watcher::FolderWatcher;
 use crate::exec::container::force_remove_dir;
 use crate::exec::namespace;
@@ -164,7 +171,8 @@ impl FileSnapshot {
 /// Held by a task while it uses the working folder.
 pub(crate) struct WorkingFolderLease {
     working_folder: WorkingFolder,
-    lock: File,
+    lock: LockFile,
+    _local_changes_lock: Option<LockFile>,
     _append_watch: Option<AppendWatchGuard>,
     watcher: FolderWatcher,
     /// The last values reported by the task's process.
@@ -223,6 +231,12 @@ impl WorkingFolder {
         [self.user_folder.clone(), self.run_dir.clone()]
     }
 
+    /// Returns the folder on a local disk that holds the run's changes, if they are not in the
+    /// ledger.
+    pub(crate) fn local_changes_dir(&self) -> Option<PathBuf> {
+        local_changes::find(&self.run_dir)
+    }
+
     /// Returns the run's directory in the ledger.
     pub(crate) fn run_dir(&self) -> &Path {
         &self.run_dir
@@ -241,8 +255,13 @@ impl WorkingFolder {
         self.restore_own_versions()?;
 
         fs::create_dir_all(&self.run_dir)?;
-        let lock = File::create(self.run_dir.join("lock"))?;
+        let lock = LockFile::open(&self.run_dir.join("lock"))?;
         lock.lock_shared()?;
+
+        let local_changes_lock = match self.is_single_process {
+            true => local_changes::create_if_needed(&self.run_dir, &self.user_folder)?,
+            false => None,
+        };
 
         let backup_dir = self.ledger_dir.join("kept").join(&self.run.id);
         for (name, target) in
@@ -259,6 +278,7 @@ impl WorkingFolder {
         Ok(WorkingFolderLease {
             working_folder: self,
             lock,
+            _local_changes_lock: local_changes_lock,
             _append_watch: append_watch.ok(),
             watcher,
             metrics: BTreeMap::new(),
@@ -266,7 +286,7 @@ impl WorkingFolder {
         })
     }
 
-    fn lock(&self) -> io::Result<File> {
+    fn lock(&self) -> io::Result<LockFile> {
         lock_ledger(&self.ledger_dir)
     }
 
@@ -289,11 +309,24 @@ impl WorkingFolder {
     fn merge_finished_runs(&self, notes: &LogNotes) -> io::Result<()> {
         let mut result = Ok(());
         for run_dir in self.unmerged_run_dirs() {
-            if File::open(run_dir.join("lock")).is_ok_and(|lock| lock.try_lock().is_err()) {
+            if is_in_use(&run_dir) {
                 continue;
             }
 
-            if let Some(start) = StartSnapshot::read(&run_dir)
+            let start = StartSnapshot::read(&run_dir);
+            let run_with_overlay = start.as_ref().filter(|it| it.is_overlay).map(|it| &it.run.id);
+            if let Some(id) = run_with_overlay
+                && let Some(missing_changes) = local_changes::find_missing(&run_dir)
+            {
+                let message = missing_changes_message(id, &run_dir, &missing_changes);
+                notes.add(message.clone());
+                if run_dir == self.run_dir {
+                    result = Err(io::Error::other(message));
+                }
+                if matches!(missing_changes, MissingChanges::OnOtherHost { .. }) {
+                    continue;
+                }
+            } else if let Some(start) = start
                 && let Err(error) = merge::merge(self, &run_dir, &start, notes)
             {
                 let backup_dir =
@@ -303,6 +336,9 @@ impl WorkingFolder {
                     .and_then(|()| {
                         fs::rename(changes_path(&run_dir, &self.user_folder, &start), &backup_dir)
                     });
+                // The retention counts from now, however long ago the run started.
+                let _ = touch_without_following(&backup_dir);
+
                 let location = if move_result.is_ok() { &backup_dir } else { &run_dir };
                 let message = format!(
                     "not all files of `{}` were copied to `{}`: {error}; copy the others from `{}`",
@@ -319,20 +355,34 @@ impl WorkingFolder {
                 }
             }
 
-            // Remove the snapshot first, so that leftovers are never merged twice.
-            let _ = fs::remove_file(run_dir.join(START_FILE));
-            let _ = fs::read_link(run_dir.join("mask")).and_then(|mask| force_remove_dir(&mask));
-            let _ = force_remove_dir(&run_dir);
+            self.remove_run_dir(&run_dir);
         }
 
         for backup_dir in fs::read_dir(self.ledger_dir.join("kept")).into_iter().flatten().flatten()
         {
             let age = backup_dir.metadata().and_then(|it| it.modified()).map(|time| time.elapsed());
             if matches!(age, Ok(Ok(age)) if age > VERSION_RETENTION) {
+                local_changes::remove_linked(&backup_dir.path());
                 let _ = force_remove_dir(&backup_dir.path());
             }
         }
         result
+    }
+
+    /// Deletes the directory of a merged run.
+    fn remove_run_dir(&self, run_dir: &Path) {
+        // Remove the snapshot first, so that leftovers are never merged twice.
+        let _ = fs::remove_file(run_dir.join(START_FILE));
+        let _ = fs::read_link(run_dir.join("mask")).and_then(|mask| force_remove_dir(&mask));
+        local_changes::remove_linked(&namespace::upper_dir(run_dir));
+        let _ = force_remove_dir(run_dir);
+
+        // On NFS, open files keep the directory alive. It must not count as an unmerged run.
+        let trash_dir = self.ledger_dir.join("trash");
+        let _ = force_remove_dir(&trash_dir);
+        if run_dir.exists() && fs::create_dir_all(&trash_dir).is_ok() {
+            let _ = fs::rename(run_dir, trash_dir.join(run_dir.file_name().unwrap_or_default()));
+        }
     }
 }
 
@@ -349,9 +399,7 @@ impl WorkingFolderLease {
         // Stop the watcher first, because it also takes the ledger lock.
         self.watcher.stop();
         let _ledger_lock = self.working_folder.lock()?;
-        // Unlock explicitly, because a child just forked by another thread also holds the
-        // descriptor.
-        self.lock.unlock()?;
+        drop(self.lock);
 
         let objective =
             StartSnapshot::read(&self.working_folder.run_dir).and_then(|start| start.objective);
@@ -361,10 +409,40 @@ impl WorkingFolderLease {
     }
 }
 
-fn lock_ledger(ledger_dir: &Path) -> io::Result<File> {
+fn lock_ledger(ledger_dir: &Path) -> io::Result<LockFile> {
     fs::create_dir_all(ledger_dir)?;
-    let file = File::create(ledger_dir.join("lock"))?;
-    file.lock().map(|()| file)
+    let lock = LockFile::open(&ledger_dir.join("lock"))?;
+    lock.lock()?;
+    Ok(lock)
+}
+
+/// Returns whether a task holds a run's lock. If that is unknown, the run is left alone.
+fn is_in_use(run_dir: &Path) -> bool {
+    match LockFile::open_existing(&run_dir.join("lock")).and_then(|lock| lock.try_lock()) {
+        Ok(is_acquired) => !is_acquired,
+        Err(error) => error.kind() != io::ErrorKind::NotFound,
+    }
+}
+
+fn touch_without_following(path: &Path) -> nix::Result<()> {
+    let now = TimeSpec::UTIME_NOW;
+    utimensat(AT_FDCWD, path, &now, &now, UtimensatFlags::NoFollowSymlink)
+}
+
+fn missing_changes_message(id: &str, run_dir: &Path, missing_changes: &MissingChanges) -> String {
+    match missing_changes {
+        MissingChanges::OnOtherHost { host, folder } => format!(
+            "warning: the files that `{id}` wrote are still in `{}` on the host `{host}`; run the \
+             cluster there to merge them, or copy them yourself and delete `{}`",
+            folder.display(),
+            run_dir.display()
+        ),
+        MissingChanges::Deleted { folder } => format!(
+            "warning: the files that `{id}` wrote are lost, because `{}` was deleted before they \
+             were merged",
+            folder.display()
+        ),
+    }
 }
 
 fn ledger_path(cluster_dir: &Path, user_folder: &Path) -> PathBuf {

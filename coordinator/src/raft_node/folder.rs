@@ -7,7 +7,7 @@
 //! - Only the node and cluster that created a folder can use it.
 //! - The configured members must equal the initial members, unless Raft has since changed them.
 
-use std::fs::{self, File, Permissions, TryLockError};
+use std::fs::{self, File, Permissions};
 use std::io::ErrorKind;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -169,7 +169,7 @@ pub(super) struct RaftFolder {
     /// means that the old folder was lost.
     pub(super) identity: u64,
     /// Holds the lock. It is the last field, so that it is dropped last.
-    _lock: File,
+    _lock: store::LockFile,
 }
 
 impl RaftFolder {
@@ -181,13 +181,9 @@ impl RaftFolder {
             .map_err(io_error("protect", &path))?;
 
         let lock_path = path.join(LOCK_FILE);
-        let mut open_options = File::options();
-        open_options.read(true).write(true).create(true).truncate(false);
-        let lock = open_options.open(&lock_path).map_err(io_error("open", &lock_path))?;
-        match lock.try_lock() {
-            Ok(()) => {}
-            Err(TryLockError::WouldBlock) => return Err(RaftFolderError::InUse { path }),
-            Err(TryLockError::Error(cause)) => return Err(io_error("lock", &lock_path)(cause)),
+        let lock = store::LockFile::open(&lock_path).map_err(io_error("open", &lock_path))?;
+        if !lock.try_lock().map_err(io_error("lock", &lock_path))? {
+            return Err(RaftFolderError::InUse { path });
         }
 
         let file = path.join(DATABASE_FILE);

@@ -153,6 +153,7 @@ def acquire_cache(cache: Path) -> Path:
     cache.parent.mkdir(0o700, parents=True, exist_ok=True)
     boot_id = Path("/proc/sys/kernel/random/boot_id").read_bytes()
     marker = cache / "complete"
+    lock_path = f"{cache}.lock"
 
     def needs_reset() -> bool:
         if not marker.exists() or marker.read_bytes() != boot_id:
@@ -161,11 +162,18 @@ def acquire_cache(cache: Path) -> Path:
         age = time.time() - marker.stat().st_mtime
         return age > MAX_CACHE_AGE_SECONDS or disk.free < disk.total * MIN_FREE_DISK_FRACTION
 
+    def is_current(lock: int) -> bool:
+        # The link count would not tell: NFS only renames a deleted file while it is open.
+        try:
+            return os.path.samestat(os.fstat(lock), os.stat(lock_path))
+        except FileNotFoundError:
+            return False
+
     while True:
-        lock = os.open(f"{cache}.lock", os.O_CREAT | os.O_RDWR, 0o600)
+        lock = os.open(lock_path, os.O_CREAT | os.O_RDWR, 0o600)
         with contextlib.suppress(BlockingIOError):
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            if os.fstat(lock).st_nlink and needs_reset():
+            if is_current(lock) and needs_reset():
                 marker.unlink(missing_ok=True)
                 with contextlib.suppress(FileNotFoundError):
                     shutil.rmtree(cache)
@@ -174,7 +182,7 @@ def acquire_cache(cache: Path) -> Path:
 
         fcntl.flock(lock, fcntl.LOCK_SH)
         # Retry if the worker has evicted the cache meanwhile. Eviction also unlinks the lock file.
-        if os.fstat(lock).st_nlink and cache.exists():
+        if is_current(lock) and cache.exists():
             os.utime(lock)
             return cache
         os.close(lock)

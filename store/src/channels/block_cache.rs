@@ -9,7 +9,7 @@
 //! A process locks a block's file while it fetches the block. The layout is that of a source in
 //! `cache.rs`, so a download that needs the disk space evicts the blocks too.
 
-use std::fs::{self, DirBuilder, File, Metadata, ReadDir, TryLockError};
+use std::fs::{self, DirBuilder, File, Metadata, ReadDir};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, FileExt};
 use std::path::{Path, PathBuf};
@@ -19,6 +19,8 @@ use std::time::SystemTime;
 use bytes::Bytes;
 
 use super::cache::{OBJECTS_FOLDER, disk_space, lock_path, short_digest};
+use crate::lock_file::LockFile;
+use crate::nfs::is_silly_rename;
 
 /// Every block counts as at least this large, which bounds the number of files.
 const MIN_CHARGED_BYTES: u64 = 64 << 10;
@@ -51,7 +53,7 @@ pub(super) enum CacheLookup {
 
 /// The exclusive right to write a block.
 pub(super) struct BlockClaim {
-    file: File,
+    lock: LockFile,
     path: PathBuf,
     is_complete: bool,
 }
@@ -99,18 +101,17 @@ impl BlockCache {
     /// Looks up a block of `length` bytes. `name` must change whenever the content does.
     pub(super) fn look_up(&self, name: &str, length: u64) -> io::Result<CacheLookup> {
         let path = self.blocks_folder.join(short_digest(&format!("{}{name}", self.boot_id)));
-        let file = open_or_create(&path)?;
+        let lock = LockFile::open(&path)?;
+        let file = lock.file();
         let is_complete = || file.metadata().map(|metadata| metadata.len() == length + 1);
 
         if !is_complete()? {
-            match file.try_lock() {
-                Err(TryLockError::WouldBlock) => return Ok(CacheLookup::Busy),
-                Err(TryLockError::Error(error)) => return Err(error),
-                // The lock's previous holder may just have completed the block.
-                Ok(()) if is_complete()? => {}
-                Ok(()) => {
-                    return Ok(CacheLookup::Miss(BlockClaim { file, path, is_complete: false }));
-                }
+            if !lock.try_lock()? {
+                return Ok(CacheLookup::Busy);
+            }
+            // The lock's previous holder may just have completed the block.
+            if !is_complete()? {
+                return Ok(CacheLookup::Miss(BlockClaim { lock, path, is_complete: false }));
             }
         }
 
@@ -123,19 +124,21 @@ impl BlockCache {
     /// Stores a block, evicting the least recently used ones if necessary.
     pub(super) fn insert(&self, mut claim: BlockClaim, content: &[u8]) -> io::Result<()> {
         let length = content.len() as u64;
-        self.allocate(&claim.file, length)?;
+        let file = claim.lock.file();
+        self.allocate(file, length)?;
 
-        claim.file.write_all_at(content, 0)?;
-        claim.file.write_all_at(&[1], length)?;
+        file.write_all_at(content, 0)?;
+        file.write_all_at(&[1], length)?;
         claim.is_complete = true;
         Ok(())
     }
 
     /// Makes room for a block, and extends its file so that a later eviction counts it.
     fn allocate(&self, block_file: &File, length: u64) -> io::Result<()> {
-        let usage_file = open_or_create(&self.usage_file)?;
-        usage_file.lock()?;
-        let mut used_bytes = read_usage(&usage_file)?;
+        let usage_lock = LockFile::open(&self.usage_file)?;
+        usage_lock.lock()?;
+        let usage_file = usage_lock.file();
+        let mut used_bytes = read_usage(usage_file)?;
         let limit = self.size_limit(used_bytes)?;
 
         let needed_bytes = (length + 1).max(MIN_CHARGED_BYTES);
@@ -189,8 +192,9 @@ impl BlockCache {
 }
 
 fn blocks_in(entries: &mut ReadDir) -> impl Iterator<Item = (PathBuf, Metadata)> {
+    let blocks = entries.flatten().filter(|entry| !is_silly_rename(entry.file_name()));
     // A failed fetch deletes its file at any time.
-    entries.flatten().filter_map(|entry| Some((entry.path(), entry.metadata().ok()?)))
+    blocks.filter_map(|entry| Some((entry.path(), entry.metadata().ok()?)))
 }
 
 /// Returns how much a block's file counts towards the limit. An empty one is only a claim.
@@ -205,10 +209,6 @@ fn read_usage(usage_file: &File) -> io::Result<u64> {
     let mut counter = [0; 8];
     usage_file.read_at(&mut counter, 0)?;
     Ok(u64::from_le_bytes(counter))
-}
-
-fn open_or_create(path: &Path) -> io::Result<File> {
-    File::options().create(true).truncate(false).read(true).write(true).open(path)
 }
 
 #[cfg(test)]

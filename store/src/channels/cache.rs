@@ -13,17 +13,18 @@
 //!
 //! The kernel releases the locks when their process exits.
 
-use std::fs::{File, TryLockError};
+use std::fs::File;
 use std::io::{ErrorKind, Write};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use nix::fcntl::{FcntlArg, fcntl};
 use nix::sys::statvfs::statvfs;
 
 use crate::error::StoreError;
 use crate::local::subfolders;
+use crate::lock_file::LockFile;
+use crate::nfs::is_silly_rename;
 
 /// Unused data is evicted until a tenth of the disk is free, to leave space for checkpoints and
 /// logs.
@@ -40,7 +41,7 @@ const STAGING_FOLDER: &str = "building";
 pub(crate) struct SourceCache {
     scratch: PathBuf,
     folder: PathBuf,
-    lock: File,
+    lock: LockFile,
 }
 
 impl SourceCache {
@@ -54,15 +55,11 @@ impl SourceCache {
         create_folder(&folder.join(OBJECTS_FOLDER))?;
 
         let lock = open_lock_file(&folder)?;
-        let lock_result = match lock.try_lock() {
-            Err(TryLockError::WouldBlock) => {
-                on_wait();
-                lock.lock()
-            }
-            Err(TryLockError::Error(error)) => Err(error),
-            Ok(()) => Ok(()),
-        };
-        lock_result.map_err(|error| StoreError::from_local_io(&folder, &error))?;
+        let lock_error = |error| StoreError::from_local_io(&folder, &error);
+        if !lock.try_lock().map_err(lock_error)? {
+            on_wait();
+            lock.lock().map_err(lock_error)?;
+        }
 
         let cache = Self { scratch: cache_root.to_owned(), folder, lock };
         cache.recover()?;
@@ -118,7 +115,7 @@ impl SourceCache {
             for source in self.other_sources()? {
                 let lock = open_lock_file(&source)?;
                 // Skip sources that another process is modifying.
-                if lock.try_lock().is_ok() {
+                if lock.try_lock().map_err(|error| StoreError::from_local_io(&source, &error))? {
                     remove_unused_versions(&source, &|_| false)?;
                     space = self.disk_space()?;
                 }
@@ -201,7 +198,7 @@ impl SourceCache {
         }
 
         let to_store_error = |error| StoreError::from_local_io(&version, &error);
-        nix::unistd::syncfs(&self.lock).map_err(|errno| to_store_error(errno.into()))?;
+        nix::unistd::syncfs(self.lock.file()).map_err(|errno| to_store_error(errno.into()))?;
         std::fs::rename(&staging_folder, &version).map_err(to_store_error)?;
         Ok(version)
     }
@@ -228,17 +225,7 @@ pub(super) fn disk_space(folder: &Path) -> std::io::Result<DiskSpace> {
 pub(crate) fn pin_version(version: &Path) -> Result<(), StoreError> {
     let lock = open_lock_file(version)?;
     lock.lock_shared().map_err(|error| StoreError::from_local_io(version, &error))?;
-    keep_open_until_exit(&lock).map_err(|error| StoreError::from_local_io(version, &error))
-}
-
-/// Keeps a file open, and therefore locked, until this process exits, even across `exec`.
-///
-/// # Errors
-/// If the process has too many open files.
-pub fn keep_open_until_exit(file: &File) -> std::io::Result<()> {
-    // Use a high descriptor number, because shell scripts reuse the low ones.
-    fcntl(file, FcntlArg::F_DUPFD(200))?;
-    Ok(())
+    lock.hold_until_exit().map_err(|error| StoreError::from_local_io(version, &error))
 }
 
 /// Appends to an object.
@@ -260,7 +247,8 @@ fn remove_unused_versions(
     should_keep: &dyn Fn(&str) -> bool,
 ) -> Result<(), StoreError> {
     for version in subfolder_paths(source)?.iter().filter(|path| !path.ends_with(OBJECTS_FOLDER)) {
-        if open_lock_file(version)?.try_lock().is_ok() {
+        let is_unused = open_lock_file(version)?.try_lock();
+        if is_unused.map_err(|error| StoreError::from_local_io(version, &error))? {
             remove_folder(version)?;
             // Deleting the version's lock file is safe: a process opens it only while holding the
             // source's lock.
@@ -283,6 +271,10 @@ fn remove_unlinked_objects(
 
     for entry in entries {
         let entry = entry.map_err(to_store_error)?;
+        if is_silly_rename(entry.file_name()) {
+            continue;
+        }
+
         let result = entry.metadata().and_then(|metadata| {
             let is_linked = metadata.nlink() > 1;
             match is_linked || entry.file_name().to_str().is_some_and(should_keep) {
@@ -317,10 +309,9 @@ pub(super) fn lock_path(folder: &Path) -> PathBuf {
 
 /// Opens a folder's lock file without locking it. A separate file is needed because some network
 /// file systems cannot lock folders.
-fn open_lock_file(folder: &Path) -> Result<File, StoreError> {
+fn open_lock_file(folder: &Path) -> Result<LockFile, StoreError> {
     let path = lock_path(folder);
-    let file = File::options().create(true).truncate(false).read(true).write(true).open(&path);
-    file.map_err(|error| StoreError::from_local_io(&path, &error))
+    LockFile::open(&path).map_err(|error| StoreError::from_local_io(&path, &error))
 }
 
 #[cfg(test)]

@@ -3,20 +3,25 @@
 //!
 //! The folder counts as mounted while it contains the cluster's marker object. Without the marker,
 //! operations fail as they would in an outage.
+//!
+//! On NFS, this layer also makes sure that the objects which other hosts have written are found.
 
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::{fmt, io};
 
 use api::lock;
 use async_trait::async_trait;
+use futures::future::ready;
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryStreamExt};
 use object_store::path::Path;
 use object_store::{
     CopyOptions, Error, GetOptions, GetResult, ListResult, MultipartUpload, ObjectMeta,
-    ObjectStore, ObjectStoreExt, PutMultipartOptions, PutOptions, PutPayload, PutResult, Result,
-    UploadPart,
+    ObjectStore, PutMultipartOptions, PutOptions, PutPayload, PutResult, Result, UploadPart,
 };
+
+use crate::nfs;
 
 /// A folder that is used only while it is mounted. Clones share the marker.
 #[derive(Clone, Debug)]
@@ -24,6 +29,8 @@ pub(super) struct MountedFolder {
     folder: Arc<dyn ObjectStore>,
     /// The marker's key. `None` disables the check.
     marker: Arc<Mutex<Option<String>>>,
+    /// The folder's path, if it is on NFS.
+    nfs_root: Option<PathBuf>,
 }
 
 #[derive(Debug)]
@@ -33,8 +40,36 @@ struct MountCheckedUpload {
 }
 
 impl MountedFolder {
-    pub(super) fn new(folder: Arc<dyn ObjectStore>, marker: Option<String>) -> Self {
-        Self { folder, marker: Arc::new(Mutex::new(marker)) }
+    pub(super) fn new(
+        folder: Arc<dyn ObjectStore>,
+        marker: Option<String>,
+        nfs_root: Option<PathBuf>,
+    ) -> Self {
+        Self { folder, marker: Arc::new(Mutex::new(marker)), nfs_root }
+    }
+
+    /// Drops what the NFS client has cached about the folders that lead to `location`.
+    async fn refresh_lookups(&self, location: Option<&Path>) {
+        let Some(root) = self.nfs_root.clone() else { return };
+        let path = root.join(location.map_or("", AsRef::as_ref));
+        // If this fails, the operation uses the cached state.
+        let _ = tokio::task::spawn_blocking(move || nfs::refresh_lookups(&root, &path)).await;
+    }
+
+    /// Reads an object, and looks again if NFS may only have remembered that it was missing.
+    async fn get_current(&self, location: &Path, options: GetOptions) -> Result<GetResult> {
+        match self.folder.get_opts(location, options.clone()).await {
+            Err(Error::NotFound { .. }) if self.nfs_root.is_some() => {
+                self.refresh_lookups(Some(location)).await;
+                self.folder.get_opts(location, options).await
+            }
+            result => result,
+        }
+    }
+
+    /// Returns whether a listed file is an object, rather than a deleted one that is still open.
+    fn is_object(&self, file: &ObjectMeta) -> bool {
+        self.nfs_root.is_none() || !file.location.filename().is_some_and(nfs::is_silly_rename)
     }
 
     pub(super) fn set_marker(&self, marker: Option<String>) {
@@ -43,7 +78,8 @@ impl MountedFolder {
 
     pub(super) async fn check_mounted(&self) -> Result<()> {
         let Some(marker) = lock(&self.marker).clone() else { return Ok(()) };
-        match self.folder.head(&Path::from(marker.as_str())).await {
+        let options = GetOptions::new().with_head(true);
+        match self.get_current(&Path::from(marker.as_str()), options).await {
             Err(Error::NotFound { .. }) => {
                 let problem =
                     format!("it is missing the cluster marker `{marker}`: mount it again");
@@ -104,7 +140,7 @@ impl ObjectStore for MountedFolder {
     }
 
     async fn get_opts(&self, location: &Path, options: GetOptions) -> Result<GetResult> {
-        self.with_mount_checks(self.folder.get_opts(location, options)).await
+        self.with_mount_checks(self.get_current(location, options)).await
     }
 
     fn delete_stream(
@@ -115,11 +151,21 @@ impl ObjectStore for MountedFolder {
     }
 
     fn list(&self, prefix: Option<&Path>) -> BoxStream<'static, Result<ObjectMeta>> {
-        self.stream_with_mount_checks(self.folder.list(prefix))
+        let mount = self.clone();
+        let prefix = prefix.cloned();
+        let objects = async move {
+            mount.refresh_lookups(prefix.as_ref()).await;
+            let files = mount.folder.list(prefix.as_ref());
+            files.try_filter(move |file| ready(mount.is_object(file)))
+        };
+        self.stream_with_mount_checks(stream::once(objects).flatten().boxed())
     }
 
     async fn list_with_delimiter(&self, prefix: Option<&Path>) -> Result<ListResult> {
-        self.with_mount_checks(self.folder.list_with_delimiter(prefix)).await
+        self.refresh_lookups(prefix).await;
+        let mut listing = self.with_mount_checks(self.folder.list_with_delimiter(prefix)).await?;
+        listing.objects.retain(|file| self.is_object(file));
+        Ok(listing)
     }
 
     async fn copy_opts(&self, from: &Path, to: &Path, options: CopyOptions) -> Result<()> {

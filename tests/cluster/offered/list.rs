@@ -2,7 +2,7 @@
 //! line. The first word of a line is the item's kind. The CLI's unit tests also use this module.
 
 use std::collections::BTreeSet;
-use std::fs::{self, File};
+use std::fs;
 use std::path::{Path, PathBuf};
 
 const LIST_PATH: &str = "tests/releases/offered.txt";
@@ -27,7 +27,7 @@ pub fn read_items(kind: &str) -> BTreeSet<String> {
 fn add_items(kind: &str, new_items: &BTreeSet<String>) -> BTreeSet<String> {
     let path = repository_root().join(LIST_PATH);
     // Lock the file, because the tests for other kinds run concurrently.
-    let lock = File::open(&path).expect("the list");
+    let lock = store::LockFile::open_existing(&path).expect("the list");
     lock.lock().expect("locked");
 
     let text = fs::read_to_string(&path).expect("the list");

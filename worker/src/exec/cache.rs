@@ -11,14 +11,14 @@ mod eviction;
 #[cfg(test)]
 mod tests;
 
-use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 use std::time::{Duration, SystemTime};
+use std::{fs, io};
 
 use api::units::ByteSize;
 use serde::{Deserialize, Serialize};
-use store::StoreError;
+use store::{LockFile, StoreError};
 
 use self::entry::{CacheEntry, EntryState};
 use self::eviction::{CacheRoot, DiskSpace};
@@ -79,7 +79,7 @@ impl HostCache {
     ) -> Result<PathBuf, ExecError> {
         let was_sealed = CacheEntry::new(&self.0, name).sealed_size().is_some();
         let (folder, lock) = self.ensure(name, recipe)?;
-        store::keep_open_until_exit(&lock).map_err(file_error(&folder))?;
+        lock.hold_until_exit().map_err(file_error(&folder))?;
 
         if !was_sealed && let Some(root) = CacheRoot::containing(&self.0) {
             root.enforce_limits(SIZE_LIMIT.get().copied().flatten());
@@ -94,14 +94,18 @@ impl HostCache {
         &self,
         name: &str,
         recipe: &EntryRecipe,
-    ) -> Result<(PathBuf, File), ExecError> {
+    ) -> Result<(PathBuf, LockFile), ExecError> {
         let entry = CacheEntry::new(&self.0, name);
         let lock_error = file_error(&entry.lock_path);
         let mut attempts = 0;
         let mut is_repaired = false;
         loop {
             let lock = self.write_with_eviction(|| entry.open_lock().map_err(&lock_error))?;
-            lock.lock_shared().map_err(&lock_error)?;
+            match lock.lock_shared() {
+                // Another host has evicted the entry, along with its lock file.
+                Err(error) if is_stale(&error) && !entry.is_current_lock(&lock) => continue,
+                result => result.map_err(&lock_error)?,
+            }
 
             // An unverified entry cannot be replaced while a program is using it, so accept it
             // eventually.
@@ -112,14 +116,17 @@ impl HostCache {
                 EntryState::Missing => false,
             };
             if is_ready && entry.is_current_lock(&lock) {
-                let _ = lock.set_modified(SystemTime::now());
+                let _ = lock.file().set_modified(SystemTime::now());
                 return Ok((entry.folder.clone(), lock));
             }
 
-            lock.unlock().map_err(&lock_error)?;
             // Do not block on the lock: another process may create the entry now, and then hold the
             // shared lock for as long as it runs.
-            if lock.try_lock().is_err() || !entry.is_current_lock(&lock) {
+            let is_locked = match lock.unlock().and_then(|()| lock.try_lock()) {
+                Err(error) if is_stale(&error) => false,
+                result => result.map_err(&lock_error)?,
+            };
+            if !is_locked || !entry.is_current_lock(&lock) {
                 attempts += 1;
                 std::thread::sleep(LOCK_POLL_INTERVAL);
                 continue;
@@ -238,11 +245,16 @@ impl HostCache {
     }
 }
 
+/// Returns whether another NFS client has deleted the file that an operation used.
+fn is_stale(error: &io::Error) -> bool {
+    error.kind() == io::ErrorKind::StaleNetworkFileHandle
+}
+
 /// Returns whether more free space could let a failed build succeed.
 fn lacks_disk_space(error: &ExecError) -> bool {
     match error {
         ExecError::Store(StoreError::DiskTooSmall { .. }) => true,
-        ExecError::Conversion(error) if error.kind() == std::io::ErrorKind::StorageFull => true,
+        ExecError::Conversion(error) if error.kind() == io::ErrorKind::StorageFull => true,
         _ => reports_full_disk(error),
     }
 }

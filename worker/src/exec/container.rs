@@ -27,6 +27,7 @@ use super::start::{CODE_DIR, StartMode, copy_over, find_program};
 use super::user::ImageUser;
 use super::{ExecError, file_error};
 use crate::host::network::NCCL_CUMEM_HOST_ENABLE;
+use crate::host::overlay_disk::explain_unsupported;
 
 /// The host paths that the program sees in addition to its own folders.
 const HOST_PATHS: [&str; 5] = ["/proc", "/sys", "/dev", "/etc/hosts", "/etc/resolv.conf"];
@@ -96,6 +97,9 @@ impl Container {
         let mounts: Vec<_> = mounts.filter(|(_, to)| to.parent().is_some()).collect();
 
         self.mount_root(&image.files, user.ids, &mounts).map_err(|(step, error)| {
+            if let Some(problem) = explain_unsupported(&self.overlay_folder) {
+                return image_error(format!("cannot {step}: {problem}"));
+            }
             let hint = match error {
                 Errno::EPERM | Errno::EACCES | Errno::ENOSPC => {
                     "; allow user namespaces on this host"

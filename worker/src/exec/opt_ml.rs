@@ -107,13 +107,9 @@ impl OptMlSpec {
     /// Saves the files that a job wrote to its private view of the host's folders, and returns a
     /// line for the job's log. Does blocking I/O.
     ///
-    /// `changes_dir` holds all of the process's changes. `runs_dir` is the parent of the worker's
-    /// run folders.
-    pub(crate) fn salvage_files(changes_dir: &Path, runs_dir: &Path) -> Option<String> {
-        let process_name =
-            changes_dir.strip_prefix(runs_dir).ok()?.to_string_lossy().replace("/changes/", "-");
-        let salvage_dir = runs_dir.with_file_name("kept-files").join(process_name);
-        salvage::salvage_files(&changes_dir.join(Self::CHANGES_DIR).join(SCRATCH_DIR), &salvage_dir)
+    /// `overlays_dir` holds all of the process's changes.
+    pub(crate) fn salvage_files(overlays_dir: &Path, salvage_dir: &Path) -> Option<String> {
+        salvage::salvage_files(&overlays_dir.join(Self::CHANGES_DIR).join(SCRATCH_DIR), salvage_dir)
     }
 
     /// Writes the config files and prepares the data channels.

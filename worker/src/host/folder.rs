@@ -1,13 +1,12 @@
 //! The worker's folder. Only one worker can use it at a time.
 
-use std::fs::{self, File, OpenOptions, Permissions};
+use std::fs::{self, File, Permissions};
 use std::io::Write;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use api::TaskId;
-use nix::errno::Errno;
-use nix::fcntl::{Flock, FlockArg};
+use store::LockFile;
 
 use crate::error::WorkerError;
 
@@ -16,7 +15,7 @@ pub(crate) struct WorkerFolder {
     root: PathBuf,
     /// The kernel releases the lock when this process exits. Ranks (training processes) do not
     /// inherit it.
-    _lock: Flock<File>,
+    _lock: LockFile,
 }
 
 impl WorkerFolder {
@@ -33,19 +32,11 @@ impl WorkerFolder {
         check_created(&root, fs::set_permissions(&root, Permissions::from_mode(0o700)))?;
 
         let path = root.join("lock");
-        let file = OpenOptions::new()
-            .create(true)
-            .truncate(false)
-            .write(true)
-            .open(&path)
-            .map_err(|source| WorkerError::io("open", &path, source))?;
         let lock =
-            Flock::lock(file, FlockArg::LockExclusiveNonblock).map_err(
-                |(_, errno)| match errno {
-                    Errno::EWOULDBLOCK => WorkerError::Locked { folder: root.clone() },
-                    other => WorkerError::io("lock", &path, other.into()),
-                },
-            )?;
+            LockFile::open(&path).map_err(|source| WorkerError::io("open", &path, source))?;
+        if !lock.try_lock().map_err(|source| WorkerError::io("lock", &path, source))? {
+            return Err(WorkerError::Locked { folder: root });
+        }
 
         Ok(Self { root, _lock: lock })
     }

@@ -10,6 +10,7 @@ pub(crate) mod leave;
 pub(crate) mod locked_memory;
 pub(crate) mod network;
 pub(crate) mod notice;
+pub(crate) mod overlay_disk;
 pub mod procfs;
 pub(crate) mod resources;
 pub(crate) mod store_check;

@@ -13,6 +13,9 @@
 //! runs/ID/events/g1/r0/tensorboard   CLUSTER_TENSORBOARD_DIR of process 0
 //! runs/ID/changes/g1-r0  process 0's changes to its image and data, until it exits
 //! ```
+//!
+//! If `runs` is on a file system such as NFS, the overlays' part of `changes` is on a local disk,
+//! in a tree with the same layout (`host/overlay_disk.rs`).
 
 mod acquire;
 mod backlog;
@@ -29,7 +32,7 @@ mod uploader;
 pub(crate) mod view;
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -72,6 +75,8 @@ pub(crate) const STORED_DATA_DIR: &str = "stored";
 /// The folders of all commands on this host.
 pub(crate) struct RunFolders {
     root: PathBuf,
+    /// Takes the place of `root` for overlays, if that cannot hold their changes.
+    overlay_root: Option<PathBuf>,
     pub(crate) stores: TaskStores,
     worker: Name,
     runs: Mutex<BTreeMap<RunKey, RunEntry>>,
@@ -170,7 +175,24 @@ pub(crate) struct RunFolderLease {
 impl RunFolders {
     pub(crate) fn new(root: PathBuf, stores: impl Into<TaskStores>, worker: Name) -> Self {
         let pending = PendingUploads::new(root.with_file_name("pending"));
-        Self { root, stores: stores.into(), worker, runs: Mutex::default(), pending }
+        Self {
+            root,
+            overlay_root: None,
+            stores: stores.into(),
+            worker,
+            runs: Mutex::default(),
+            pending,
+        }
+    }
+
+    /// Keeps the overlays' changes under `overlay_root`, if that is set.
+    pub(crate) fn with_overlay_root(self, overlay_root: Option<PathBuf>) -> Self {
+        Self { overlay_root, ..self }
+    }
+
+    /// Returns the parent of the commands' folders on the local disk, if they have any.
+    pub(crate) fn overlay_root(&self) -> Option<&Path> {
+        self.overlay_root.as_deref()
     }
 
     pub(crate) fn worker(&self) -> &Name {
@@ -234,10 +256,37 @@ impl RunFolders {
         self.root.join(command.as_str())
     }
 
-    /// Returns the folder for files that last only until the process exits, such as its changes to
-    /// its image.
+    /// Returns a command's second folder, if overlays cannot use its [first](Self::folder).
+    pub(crate) fn local_folder(&self, command: &Name) -> Option<PathBuf> {
+        Some(self.overlay_root()?.join(command.as_str()))
+    }
+
+    /// Returns the folder of a command in which overlays can keep their changes.
+    pub(crate) fn folder_for_overlays(&self, command: &Name) -> PathBuf {
+        self.local_folder(command).unwrap_or_else(|| self.folder(command))
+    }
+
+    /// Returns the folder for files that last only until the process exits, such as its sockets.
     pub(crate) fn changes_dir(&self, task: &TaskId) -> PathBuf {
-        self.path(&task.workload, &format!("changes/{}-{}", task.generation, task.rank))
+        self.path(&task.workload, &changes_path(task))
+    }
+
+    /// Returns the folder for a process's changes to its image and its data. On a local disk, this
+    /// is its [`Self::changes_dir`].
+    pub(crate) fn overlays_dir(&self, task: &TaskId) -> PathBuf {
+        self.folder_for_overlays(&task.workload).join(changes_path(task))
+    }
+
+    /// Deletes the files that last only until a process exits. Blocks.
+    fn remove_changes(&self, task: &TaskId) -> io::Result<()> {
+        force_remove_dir(&self.overlays_dir(task))?;
+        force_remove_dir(&self.changes_dir(task))
+    }
+
+    /// Returns where the worker keeps possible results that a process left in its overlays.
+    fn salvage_dir(&self, task: &TaskId) -> PathBuf {
+        let name = format!("{}-{}-{}", task.workload, task.generation, task.rank);
+        self.root.with_file_name("kept-files").join(name)
     }
 
     /// Returns the working directory of a command whose source was uploaded.
@@ -357,7 +406,16 @@ impl RunFolders {
         }
         runs.retain(|key, _| key.0 != *command);
         let move_result = clear_result.and_then(|()| fs::rename(self.folder(command), &trash_dir));
+        let local_trash_dir = self.local_folder(command).map(|folder| {
+            let trash_dir = folder.with_extension("old");
+            // A command without overlays has no such folder.
+            let _ = fs::rename(folder, &trash_dir);
+            trash_dir
+        });
         drop(runs);
+
+        // Anything left over is deleted when the worker stops.
+        let _ = local_trash_dir.as_deref().map(force_remove_dir);
 
         // A missing folder is fine: the command may have run elsewhere, or the folder was already
         // removed.
@@ -409,6 +467,10 @@ impl RunEntry {
     fn has_active_process(&self) -> bool {
         self.processes.values().any(|is_spare| !is_spare.load(Ordering::Relaxed))
     }
+}
+
+fn changes_path(task: &TaskId) -> String {
+    format!("changes/{}-{}", task.generation, task.rank)
 }
 
 /// Returns a process's SageMaker host name. A joining process gets a suffix, since another may have

@@ -91,7 +91,7 @@ pub(crate) async fn spawn(
 
     let task = launch.task.clone();
     let cgroup = launch.cgroup.clone();
-    let folder = folders.folder(&task.workload).join("warm");
+    let folder = folders.folder_for_overlays(&task.workload).join("warm");
     let launch_spec = ServerLaunchSpec::new(spawner.clone(), &launch, plan.clone(), folder);
     let lease = Arc::new(servers.acquire(&task, launch_spec));
     if has_own_mounts(&plan) {

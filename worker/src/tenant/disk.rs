@@ -243,7 +243,8 @@ impl DiskQuotas {
             state.consumed_bytes = 0;
         }
 
-        let mut usage_by_project = count_usage(&self.folders.root(), &space);
+        let mut usage_by_project =
+            count_usage(&self.folders.root(), self.folders.overlay_root(), &space);
         let count_duration = started_at.elapsed();
 
         // Files may have been deleted during the count. No project should be penalized for a disk

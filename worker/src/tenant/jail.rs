@@ -76,6 +76,10 @@ pub(crate) struct Jail {
     /// The command's folder.
     #[serde(rename = "run")]
     run_dir: PathBuf,
+    /// The command's folder for overlays, if they cannot use `run_dir`. It is not stored with the
+    /// writable folders, because it does not outlive the worker.
+    #[serde(default)]
+    local_dir: Option<PathBuf>,
     /// The store's folder, if the store is local.
     #[serde(rename = "store")]
     pub(crate) store_dir: Option<PathBuf>,
@@ -151,6 +155,7 @@ impl Jail {
     pub(super) fn new(
         tenant: &Tenant,
         run_dir: PathBuf,
+        local_dir: Option<PathBuf>,
         store_dir: Option<&Path>,
         secret_paths: Vec<PathBuf>,
     ) -> Self {
@@ -181,6 +186,7 @@ impl Jail {
             secret_paths,
             hidden_paths: foreign_folders.chain(denied_paths.map(PathBuf::from)).collect(),
             run_dir,
+            local_dir,
         }
     }
 
@@ -192,13 +198,18 @@ impl Jail {
             shm_dir: it.shm_dir.with_file_name("built-in"),
         };
         let temp_dirs = self.temp_dirs.as_ref().map(built_in_temp_dirs);
-        Self { writable_folders: vec![self.built_in_home()], temp_dirs, ..self.clone() }
+        Self {
+            writable_folders: vec![self.built_in_home()],
+            local_dir: None,
+            temp_dirs,
+            ..self.clone()
+        }
     }
 
     /// Drops the temporary folders, for reading a finished task's files after the project's shared
     /// memory is gone.
     pub(crate) fn without_temp_dirs(self) -> Self {
-        Self { temp_dirs: None, ..self }
+        Self { local_dir: None, temp_dirs: None, ..self }
     }
 
     /// Returns the home folder of built-in ranks and replicas.
@@ -252,7 +263,9 @@ impl Jail {
         }
 
         // The home's owner records which project uses this UID.
-        for folder in self.writable_folders.iter().cloned().chain([self.home()]) {
+        for folder in
+            self.writable_folders.iter().chain(&self.local_dir).cloned().chain([self.home()])
+        {
             DirBuilder::new().recursive(true).mode(0o700).create(&folder)?;
             // The folder may predate enabling roles.
             if !is_owned_by_user(folder.clone()) {
@@ -360,7 +373,8 @@ impl Jail {
         // `/tmp`.
         let mps_dir = BindSource::open(Path::new(MPS_SOCKET_DIR), true).ok();
         sources.extend(mps_dir.filter(|it| self.is_private() && it.real_path == it.requested_path));
-        let writable_paths = self.writable_folders.iter().map(|path| (path.clone(), true));
+        let writable_paths =
+            self.writable_folders.iter().chain(&self.local_dir).map(|path| (path.clone(), true));
         for (path, is_writable) in
             read_only_paths.iter().map(|path| (path.clone(), false)).chain(writable_paths)
         {

@@ -12,6 +12,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use nix::mount::{MsFlags, mount};
+use store::LockFile;
 
 use super::private::{DEV_SHM, create_root_owned_folder, open_root_owned_folder};
 use crate::exec::namespace::unmount;
@@ -24,7 +25,7 @@ const BYTES_PER_FILE: u64 = 4 << 10;
 /// Keeps a project's shared memory mounted. Dropping the last lease on the host deletes the files,
 /// which blocks.
 #[derive(Debug)]
-pub(super) struct SharedMemoryLease(Option<File>);
+pub(super) struct SharedMemoryLease(Option<LockFile>);
 
 /// Returns where a project's shared memory is mounted.
 pub(super) fn mount_point(name: &str) -> PathBuf {
@@ -43,11 +44,11 @@ impl SharedMemoryLease {
         let project_dir = Path::new(SHM_ROOT).join(name);
         let mount_dir = mount_point(name);
         fs::create_dir_all(&mount_dir)?;
-        let lock = File::open(&project_dir)?;
+        let lock = LockFile::for_local_folder(File::open(&project_dir)?);
         lock.lock_shared()?;
 
         // The same device as the parent folder means that nothing is mounted yet.
-        if mount_dir.metadata()?.dev() == lock.metadata()?.dev() {
+        if mount_dir.metadata()?.dev() == lock.file().metadata()?.dev() {
             let options =
                 format!("mode=700,size={size_bytes},nr_inodes={}", size_bytes / BYTES_PER_FILE);
             let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
@@ -70,12 +71,14 @@ impl Drop for SharedMemoryLease {
 
 /// Removes the mounts that no worker uses. Returns a lock that prevents other changes until it is
 /// dropped.
-pub(super) fn remove_unused() -> io::Result<File> {
-    let root_dir = open_root_owned_folder(Path::new(SHM_ROOT))?;
+pub(super) fn remove_unused() -> io::Result<LockFile> {
+    let root_dir = LockFile::for_local_folder(open_root_owned_folder(Path::new(SHM_ROOT))?);
     root_dir.lock()?;
 
     for project_dir in fs::read_dir(SHM_ROOT)?.flatten().map(|entry| entry.path()) {
-        if File::open(&project_dir).is_ok_and(|it| it.try_lock().is_ok() && it.unlock().is_ok()) {
+        let is_unused = File::open(&project_dir)
+            .and_then(|folder| LockFile::for_local_folder(folder).try_lock());
+        if is_unused.unwrap_or(false) {
             unmount(&project_dir.join(MOUNT_NAME));
             // This also removes the copies of the mount in other namespaces.
             let _ = fs::remove_dir(project_dir.join(MOUNT_NAME));

@@ -16,11 +16,12 @@ use nix::sys::statvfs::statvfs;
 use serde::{Deserialize, Serialize};
 
 use super::journal::{BackupVersion, FileVersions, Journal, Score, WriteRecord};
-use super::tree::{copy_file, has_space_for_backup, move_file};
+use super::tree::has_space_for_backup;
 use super::{
     FileSnapshot, RunIdentity, WorkingFolder, is_sqlite_database, ledger_path, lock_ledger,
     path_key,
 };
+use crate::file_copy::{copy_file, move_file};
 use crate::paths::summarize_paths;
 use crate::tasks::run_folder::notes::LogNotes;
 

@@ -15,16 +15,19 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
+use store::nfs::is_silly_rename;
+
 use super::appends::read_append_log;
 use super::journal::{Journal, WriteRecord};
 use super::synced::SyncState;
-use super::tree::{change_time, copy_file, create_dir_like, move_file, user_folder_alias_in};
+use super::tree::{change_time, create_dir_like, user_folder_alias_in};
 use super::{
     FileSnapshot, MOVED_MARKER, StartSnapshot, UnixNanos, WorkingFolder, changes_path,
     is_sqlite_database, path_key, to_unix_nanos,
 };
 use crate::exec::namespace::{create_whiteout, is_opaque, is_whiteout};
 use crate::exec::start::copy_over;
+use crate::file_copy::{copy_file, move_file};
 use crate::tasks::run_folder::notes::LogNotes;
 
 /// The suffixes of the auxiliary files that SQLite creates next to a database.
@@ -137,6 +140,8 @@ impl<'a> Merger<'a> {
         entries: &mut Vec<(PathBuf, Metadata)>,
     ) -> io::Result<()> {
         let children = fs::read_dir(self.changes_dir.join(folder))?;
+        let children = children
+            .filter(|entry| !entry.as_ref().is_ok_and(|it| is_silly_rename(it.file_name())));
         let children = children.map(|entry| Ok(folder.join(entry?.file_name())));
         for path in children.collect::<io::Result<BTreeSet<_>>>()? {
             let run_path = self.changes_dir.join(&path);
@@ -296,7 +301,8 @@ impl<'a> Merger<'a> {
                  folder; delete it yourself, or use --shared-folder",
             ))
         } else if user_metadata.is_dir() {
-            for entry in fs::read_dir(&user_path).into_iter().flatten().flatten() {
+            let entries = fs::read_dir(&user_path).into_iter().flatten().flatten();
+            for entry in entries.filter(|entry| !is_silly_rename(entry.file_name())) {
                 self.delete(&path.join(entry.file_name()), cutoff);
             }
             // The folder stays if others wrote to it, or if the run recreated it.

@@ -17,10 +17,11 @@ use nix::errno::Errno;
 use nix::unistd::geteuid;
 use rustix::fs::{Mode, OFlags, ResolveFlags, openat2};
 
-use super::tree::{copy_file, shared_link_target};
+use super::tree::shared_link_target;
 use super::{MOVED_MARKER, WorkingFolder};
 use crate::exec::container::force_remove_dir;
 use crate::exec::namespace::to_errno;
+use crate::file_copy::copy_file;
 use crate::paths::fd_path;
 use crate::tasks::run_folder::notes::LogNotes;
 

@@ -176,3 +176,58 @@ fn next_run_merges_a_run_abandoned_by_its_worker() {
     finish_run(fixture.start_run("b", FolderIsolation::Run, "cp result again"));
     assert_eq!(fixture.run_in_user_folder("cat result again; ls .cohort/working/*/runs"), "1 1");
 }
+
+/// Leaves the ledger as after a power cut during a run whose overlay wrote `result` to a local
+/// disk. Returns the run's directory and its local folder.
+fn interrupt_run_with_local_changes(fixture: &Fixture) -> (PathBuf, PathBuf) {
+    let lease = fixture.start_run("interrupted", FolderIsolation::Run, "true");
+    let run_dir = lease.working_folder.run_dir.clone();
+    lease.watcher.stop();
+    drop(lease.lock);
+
+    local_changes::create_in(fixture.0.path(), &run_dir).expect("created");
+    let local_folder = local_changes::find(&run_dir).expect("linked");
+    shell(&local_folder, "mkdir upper; echo 42 > upper/result");
+
+    let start = StartSnapshot::read(&run_dir).expect("started");
+    let json = serde_json::to_vec(&StartSnapshot { is_overlay: true, ..start }).expect("encoded");
+    fs::write(run_dir.join(START_FILE), json).expect("written");
+    (run_dir, local_folder)
+}
+
+#[test]
+fn changes_on_another_hosts_disk_wait_until_that_host_merges_them() {
+    let fixture = Fixture::new("true");
+    let (run_dir, local_folder) = interrupt_run_with_local_changes(&fixture);
+    let unreachable_folder = local_folder.with_extension("elsewhere");
+    fs::rename(&local_folder, &unreachable_folder).expect("moved");
+    fs::write(run_dir.join("host"), "login2").expect("written");
+
+    let log = finish_run(fixture.start_run("a", FolderIsolation::Run, "true"));
+    assert!(log.contains("`interrupted` wrote are still in") && log.contains("`login2`"), "{log}");
+
+    fs::rename(&unreachable_folder, &local_folder).expect("moved");
+    assert_eq!(finish_run(fixture.start_run("b", FolderIsolation::Run, "true")), "");
+    assert_eq!(fixture.run_in_user_folder("cat result"), "42");
+    assert!(!run_dir.exists() && !local_folder.exists());
+}
+
+#[test]
+fn the_loss_of_local_changes_is_reported() {
+    let fixture = Fixture::new("true");
+    let next_run = fixture.start_run("a", FolderIsolation::Run, "true");
+    let (run_dir, local_folder) = interrupt_run_with_local_changes(&fixture);
+    fs::remove_dir_all(local_folder).expect("removed");
+
+    let log = finish_run(next_run);
+    assert!(log.contains("the files that `interrupted` wrote are lost"), "{log}");
+    assert!(!run_dir.exists());
+}
+
+#[test]
+fn the_placeholder_of_a_deleted_open_file_is_not_merged() {
+    let fixture = Fixture::new("true");
+    let script = "touch result .nfs00000000000a1b2c00000001";
+    assert_eq!(finish_run(fixture.start_run("a", FolderIsolation::Run, script)), "");
+    assert_eq!(fixture.run_in_user_folder("ls -A"), ".cohort result");
+}

@@ -19,6 +19,7 @@ use std::time::SystemTime;
 use api::random::random_hex;
 use nix::sys::statvfs::statvfs;
 use nix::unistd::{AccessFlags, access, getgid, getuid};
+use store::nfs::is_silly_rename;
 
 use super::best::Objective;
 use super::journal::Journal;
@@ -27,6 +28,8 @@ use super::{
     path_key, to_unix_nanos,
 };
 use crate::exec::namespace::{self, bind_mount, create_whiteout};
+use crate::file_copy::copy_file;
+use crate::host::overlay_disk::explain_unsupported;
 use crate::paths::{fd_path, summarize_paths};
 
 /// Limits the breadth-first scan of the user's folder.
@@ -153,7 +156,7 @@ impl WorkingFolder {
             for entry in children {
                 let (name, Ok(metadata)) = (entry.file_name(), entry.metadata()) else { continue };
                 let path = folder.join(&name);
-                if hidden_paths.contains(&path) {
+                if hidden_paths.contains(&path) || is_silly_rename(&name) {
                     continue;
                 }
                 if metadata.is_dir()
@@ -180,6 +183,9 @@ impl WorkingFolder {
     fn overlay_obstacle(&self, entries: &[FolderEntry]) -> Option<String> {
         if !self.is_single_process {
             return Some("the processes of this run share a working folder".into());
+        }
+        if let Some(problem) = explain_unsupported(&self.overlay_dir()) {
+            return Some(problem);
         }
 
         // An unprivileged overlay maps only one user and one group, so it cannot modify other
@@ -231,17 +237,23 @@ impl WorkingFolder {
         let open_dirs =
             passthrough_dirs.iter().filter_map(|path| Some((File::open(path).ok()?, path)));
         let open_dirs: Vec<_> = open_dirs.collect();
-        create_dir_like(&namespace::upper_dir(&self.run_dir), &self.user_folder.metadata()?)?;
-        namespace::plain_overlay(&[&mask, &self.user_folder], &self.run_dir, &self.user_folder)?;
+        let overlay_dir = self.overlay_dir();
+        create_dir_like(&namespace::upper_dir(&overlay_dir), &self.user_folder.metadata()?)?;
+        namespace::plain_overlay(&[&mask, &self.user_folder], &overlay_dir, &self.user_folder)?;
         let bind_result =
             open_dirs.iter().try_for_each(|(file, path)| bind_mount(&fd_path(file), path));
         Ok(bind_result.inspect_err(|_| namespace::unmount(&self.user_folder))?)
     }
 
+    /// Returns the folder that holds the overlay's upper layer.
+    fn overlay_dir(&self) -> PathBuf {
+        self.local_changes_dir().unwrap_or_else(|| self.run_dir.clone())
+    }
+
     /// Creates the mask outside the user's folder. The kernel rejects nested layers, and the ledger
     /// is often inside that folder.
     fn create_mask(&self) -> io::Result<PathBuf> {
-        let candidates = [self.run_dir.clone(), std::env::temp_dir(), "/dev/shm".into()];
+        let candidates = [self.overlay_dir(), std::env::temp_dir(), "/dev/shm".into()];
         let mut candidates = candidates.into_iter().filter_map(|parent| parent.canonicalize().ok());
         let parent = candidates.find(|parent| !parent.starts_with(&self.user_folder));
 
@@ -322,33 +334,9 @@ pub(super) fn create_dir_like(folder: &Path, template: &Metadata) -> io::Result<
     fs::set_permissions(folder, Permissions::from_mode(template.mode() | 0o700))
 }
 
-/// Copies a file, preserving its modification time.
-pub(super) fn copy_file(from: &Path, to: &Path) -> io::Result<()> {
-    let modified = from.metadata()?.modified()?;
-    fs::copy(from, to)?;
-    File::open(to)?.set_modified(modified)
-}
-
 /// Returns the ctime: when the file's content, name or mode last changed.
 pub(super) fn change_time(metadata: &Metadata) -> UnixNanos {
     super::unix_nanos(metadata.ctime(), metadata.ctime_nsec())
-}
-
-/// Moves a file, even across devices, without readers ever seeing a partial file.
-pub(super) fn move_file(from: &Path, to: &Path) -> io::Result<()> {
-    match fs::rename(from, to) {
-        Err(error) if error.kind() == io::ErrorKind::CrossesDevices => {
-            let temp_path = to.with_file_name(format!(".cohort-{}", std::process::id()));
-            let copied = match fs::read_link(from) {
-                Ok(target) => symlink(target, &temp_path),
-                Err(_) => copy_file(from, &temp_path),
-            };
-            let moved = copied.and_then(|()| fs::rename(&temp_path, to));
-            moved.inspect_err(|_| drop(fs::remove_file(&temp_path)))?;
-            fs::remove_file(from)
-        }
-        result => result,
-    }
 }
 
 /// Returns whether a replaced version of this size should be backed up in the ledger.

@@ -18,7 +18,8 @@ use libc::c_long;
 use nix::errno::Errno;
 use nix::sys::statfs::{OVERLAYFS_SUPER_MAGIC, fstatfs};
 use rustix::fs::{
-    Mode, OFlags, RenameFlags, ResolveFlags, mkdirat, openat, openat2, renameat_with,
+    AtFlags, Mode, OFlags, RenameFlags, ResolveFlags, linkat, mkdirat, openat, openat2,
+    renameat_with,
 };
 
 use super::tree::SKIPPED_FOLDERS;
@@ -165,7 +166,13 @@ impl RunView {
             } else {
                 RenameFlags::NOREPLACE
             };
-            renameat_with(&folder, &temp_name, &folder, name, flags)?;
+            match renameat_with(&folder, &temp_name, &folder, name, flags) {
+                // NFS has no rename flags. A hard link does not replace a file either.
+                Err(rustix::io::Errno::INVAL) => {
+                    linkat(&folder, &temp_name, &folder, name, AtFlags::empty())
+                }
+                result => result,
+            }?;
             Ok(Some(copy_metadata))
         };
 
@@ -214,7 +221,7 @@ impl WorkingFolder {
                 let name = entry.file_name();
                 let is_skipped =
                     name == "__pycache__" || SKIPPED_FOLDERS.iter().any(|it| name == *it);
-                if metadata.is_file() {
+                if metadata.is_file() && !store::nfs::is_silly_rename(&name) {
                     files.push((folder.join(name), metadata));
                 } else if metadata.is_dir()
                     && !is_skipped

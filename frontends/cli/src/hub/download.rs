@@ -1,7 +1,7 @@
 //! Downloads one file from the Hugging Face hub into the cache, as `blobs/HASH` with a link to it
 //! in `snapshots/COMMIT`.
 
-use std::fs::{self, File, TryLockError};
+use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, Write};
 use std::path::Path;
 use std::time::Duration;
@@ -125,25 +125,20 @@ pub(super) fn write_cache_metadata(path: &Path, content: &str) -> Result<()> {
 }
 
 /// Takes the same per-blob lock as `huggingface_hub`.
-async fn lock_blob(repository_dir: &Path, hash: &str) -> io::Result<File> {
+async fn lock_blob(repository_dir: &Path, hash: &str) -> io::Result<store::LockFile> {
     let locks = repository_dir
         .with_file_name(".locks")
         .join(repository_dir.file_name().unwrap_or_default());
-    let file = open_for_append(&locks.join(format!("{hash}.lock")))?;
-    let mut has_announced_wait = false;
-    loop {
-        match file.try_lock() {
-            Ok(()) => return Ok(file),
-            Err(TryLockError::Error(error)) => return Err(error),
-            Err(TryLockError::WouldBlock) if has_announced_wait => {
-                tokio::time::sleep(LOCK_POLL_INTERVAL).await
-            }
-            Err(TryLockError::WouldBlock) => {
-                eprintln!("waiting for another process that is downloading the same file");
-                has_announced_wait = true;
-            }
+    fs::create_dir_all(&locks)?;
+    let lock = store::LockFile::open(&locks.join(format!("{hash}.lock")))?;
+
+    if !lock.try_lock()? {
+        eprintln!("waiting for another process that is downloading the same file");
+        while !lock.try_lock()? {
+            tokio::time::sleep(LOCK_POLL_INTERVAL).await;
         }
     }
+    Ok(lock)
 }
 
 fn has_hash(path: &Path, expected: &str) -> bool {

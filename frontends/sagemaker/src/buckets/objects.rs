@@ -168,13 +168,10 @@ impl LocalBuckets {
 
     /// Locks an object across all coordinators until the returned file is closed. Objects share 256
     /// locks.
-    fn lock(&self, path: &Path) -> io::Result<File> {
+    fn lock(&self, path: &Path) -> io::Result<store::LockFile> {
         let path = path.strip_prefix(&self.0).unwrap_or(path).as_os_str();
         let name = format!("lock-{:02x}", Sha256::digest(path.as_encoded_bytes())[0]);
-        let file = File::options()
-            .create(true)
-            .append(true)
-            .open(self.0.join(ATTRIBUTES_FOLDER).join(name))?;
+        let file = store::LockFile::open(&self.0.join(ATTRIBUTES_FOLDER).join(name))?;
         file.lock()?;
         Ok(file)
     }

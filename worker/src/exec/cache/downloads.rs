@@ -13,6 +13,8 @@ use std::sync::Once;
 use std::time::SystemTime;
 
 use nix::unistd::syncfs;
+use store::LockFile;
+use store::nfs::is_silly_rename;
 
 use super::LOCK_POLL_INTERVAL;
 use super::entry::{create_lock_file, lock_if_unused};
@@ -30,7 +32,7 @@ pub(in crate::exec) struct DownloadCache(pub(in crate::exec) PathBuf);
 
 /// Keeps a [`DownloadCache`] from being emptied. The last lease to be dropped flushes it.
 pub(in crate::exec) struct DownloadLease {
-    lock: File,
+    lock: LockFile,
     marker: PathBuf,
 }
 
@@ -47,7 +49,7 @@ impl DownloadCache {
             lock.unlock()?;
             // With a shared home folder, the marker may belong to another host that is still
             // installing.
-            if lock.try_lock().is_err() {
+            if !lock.try_lock()? {
                 wait_notice.call_once(|| {
                     eprintln!(
                         "cluster: waiting for another installation that uses `{}`",
@@ -63,7 +65,7 @@ impl DownloadCache {
         }
 
         self.write_marker(&marker)?;
-        let _ = lock.set_modified(SystemTime::now());
+        let _ = lock.file().set_modified(SystemTime::now());
         Ok(DownloadLease { lock, marker })
     }
 
@@ -101,7 +103,9 @@ impl DownloadCache {
 
     /// Lists everything except the lock file and the tag by which uv recognises its cache.
     fn contents(&self) -> io::Result<Vec<PathBuf>> {
-        let paths = fs::read_dir(&self.0)?.flatten().map(|child| child.path());
+        let children = fs::read_dir(&self.0)?.flatten();
+        let paths =
+            children.filter(|child| !is_silly_rename(child.file_name())).map(|child| child.path());
         Ok(paths
             .filter(|path| !path.ends_with(LOCK_FILE) && !path.ends_with("CACHEDIR.TAG"))
             .collect())
@@ -123,8 +127,8 @@ impl DownloadCache {
 
 impl Drop for DownloadLease {
     fn drop(&mut self) {
-        let is_last = self.lock.unlock().is_ok() && self.lock.try_lock().is_ok();
-        if is_last && syncfs(&self.lock).is_ok() {
+        let is_last = self.lock.unlock().is_ok() && self.lock.try_lock().unwrap_or(false);
+        if is_last && syncfs(self.lock.file()).is_ok() {
             let _ = fs::remove_file(&self.marker);
         }
     }

@@ -15,6 +15,8 @@ use std::path::{Path, PathBuf};
 
 use nix::unistd::syncfs;
 use serde::{Deserialize, Serialize};
+use store::LockFile;
+use store::nfs::refresh_lookups;
 
 use super::EntryRecipe;
 use crate::exec::container::deletion::force_remove_dir;
@@ -96,22 +98,19 @@ impl CacheEntry {
         fs::rename(self.backup_path(), &self.folder)
     }
 
-    pub(super) fn open_lock(&self) -> io::Result<File> {
+    pub(super) fn open_lock(&self) -> io::Result<LockFile> {
         create_lock_file(&self.lock_path)
     }
 
     /// Returns whether `lock` is still the file at the lock path. An eviction deletes that file, so
     /// a lock on it no longer excludes other processes.
-    pub(super) fn is_current_lock(&self, lock: &File) -> bool {
-        match (lock.metadata(), self.lock_path.metadata()) {
-            (Ok(open_metadata), Ok(path_metadata)) => {
-                file_id(&open_metadata) == file_id(&path_metadata)
-            }
-            _ => false,
-        }
+    pub(super) fn is_current_lock(&self, lock: &LockFile) -> bool {
+        lock.is_at(&self.lock_path)
     }
 
     pub(super) fn state(&self, recipe: &EntryRecipe) -> EntryState {
+        // With a shared home folder, another host may just have created or evicted the entry.
+        refresh_lookups(&self.folder.with_file_name(""), &self.folder);
         if !self.folder.join(SEAL_FILE).exists() || !(recipe.is_usable)(&self.folder) {
             return EntryState::Missing;
         }
@@ -155,17 +154,17 @@ impl CacheEntry {
     }
 }
 
-/// Opens or creates a lock file for reading and writing. NFS needs read access for a shared lock,
-/// and write access for an exclusive one.
-pub(super) fn create_lock_file(path: &Path) -> io::Result<File> {
+/// Opens or creates a lock file, and its folder.
+pub(super) fn create_lock_file(path: &Path) -> io::Result<LockFile> {
     fs::create_dir_all(path.with_file_name(""))?;
-    File::options().read(true).write(true).create(true).truncate(false).open(path)
+    LockFile::open(path)
 }
 
-/// Locks an existing file exclusively, without waiting.
-pub(super) fn lock_if_unused(path: &Path) -> Option<File> {
-    let lock = File::options().read(true).write(true).open(path).ok()?;
-    lock.try_lock().is_ok().then_some(lock)
+/// Locks an existing file exclusively, without waiting. A file that cannot be locked at all counts
+/// as used, so that its entry is not deleted.
+pub(super) fn lock_if_unused(path: &Path) -> Option<LockFile> {
+    let lock = LockFile::open_existing(path).ok()?;
+    lock.try_lock().ok()?.then_some(lock)
 }
 
 fn file_id(metadata: &Metadata) -> (u64, u64) {

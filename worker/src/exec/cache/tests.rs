@@ -11,12 +11,14 @@ fn write_entry(folder: &Path, content: &[u8]) -> Result<(), ExecError> {
 }
 
 /// Adds a 1 MiB entry and returns its lock.
-fn add_entry(root: &Path, kind: &str, name: &str, last_use_secs: u64) -> File {
+fn add_entry(root: &Path, kind: &str, name: &str, last_use_secs: u64) -> LockFile {
     let content = Vec::from_iter((0..MIB).map(|at| (at * at % 65_521) as u8));
     let build = |folder: &Path| write_entry(folder, &content);
     let (_, lock) =
         HostCache(root.join(kind)).ensure(name, &EntryRecipe::new(&build)).expect("made");
-    lock.set_modified(SystemTime::UNIX_EPOCH + Duration::from_secs(last_use_secs)).expect("set");
+    lock.file()
+        .set_modified(SystemTime::UNIX_EPOCH + Duration::from_secs(last_use_secs))
+        .expect("set");
     lock
 }
 

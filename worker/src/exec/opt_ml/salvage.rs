@@ -15,6 +15,7 @@ use super::OPT_ML;
 use super::scratch::{REQUEST_PATHS_FILE, read_entries};
 use crate::exec::container::force_remove_dir;
 use crate::exec::namespace::upper_dir;
+use crate::file_copy::move_file;
 use crate::paths::summarize_paths;
 
 const RETENTION: Duration = Duration::from_secs(7 * 24 * 3600);
@@ -54,7 +55,7 @@ fn move_all(files: &BTreeMap<PathBuf, PathBuf>, salvage_dir: &Path) -> io::Resul
             .recursive(true)
             .mode(0o700)
             .create(target.parent().unwrap_or(salvage_dir))?;
-        fs::rename(source, target)?;
+        move_file(source, &target)?;
     }
     Ok(())
 }

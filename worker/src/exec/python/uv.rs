@@ -47,7 +47,7 @@ pub(super) struct Uv<'a> {
     /// Whether [`run`](Self::run) keeps its output out of the log.
     pub(super) is_quiet: bool,
     /// This lock and `_lease` keep the binary and its downloads from being evicted.
-    _binary_lock: Option<Arc<fs::File>>,
+    _binary_lock: Option<Arc<store::LockFile>>,
     _lease: Option<Arc<DownloadLease>>,
 }
 

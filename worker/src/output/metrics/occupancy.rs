@@ -5,6 +5,8 @@ use std::io::{self, Seek, Write};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
+use store::LockFile;
+
 /// Folders are hashed onto this many lock files. A collision can only make a task seem not to be
 /// alone.
 const LOCK_FILE_COUNT: u32 = 256;
@@ -12,7 +14,7 @@ const LOCK_FILE_COUNT: u32 = 256;
 /// Each task holds a shared lock on its folder's lock file, and appends a byte when it starts. The
 /// lock reveals tasks that started earlier, and the file's length reveals those that start later.
 pub(super) struct FolderOccupancy {
-    file: File,
+    lock: LockFile,
     /// The file's length after this task's byte, if no other task was running at that time.
     length_if_alone: Option<u64>,
 }
@@ -22,18 +24,19 @@ impl FolderOccupancy {
     pub(super) fn enter(locks_dir: &Path, folder: &Path) -> io::Result<Self> {
         fs::create_dir_all(locks_dir)?;
         let name = (crc32c::crc32c(folder.as_os_str().as_bytes()) % LOCK_FILE_COUNT).to_string();
-        let mut file =
-            File::options().create(true).read(true).append(true).open(locks_dir.join(name))?;
+        let lock =
+            LockFile::open_with(File::options().create(true).append(true), &locks_dir.join(name))?;
+        let mut file = lock.file();
 
-        let is_first = file.try_lock().is_ok();
+        let is_first = lock.try_lock()?;
         file.write_all(b".")?;
         let length_if_alone = Some(file.stream_position()?).filter(|_| is_first);
-        file.lock_shared()?;
-        Ok(Self { file, length_if_alone })
+        lock.lock_shared()?;
+        Ok(Self { lock, length_if_alone })
     }
 
     pub(super) fn was_alone(&self) -> bool {
-        self.file.metadata().is_ok_and(|file| Some(file.len()) == self.length_if_alone)
+        self.lock.file().metadata().is_ok_and(|file| Some(file.len()) == self.length_if_alone)
     }
 }
 

@@ -291,9 +291,10 @@ pub(super) fn build_program(
                 digest,
                 registry,
             },
-            overlay_folder: folders.changes_dir(task).join("image"),
+            overlay_folder: folders.overlays_dir(task).join("image"),
             folders: [folders.folder(&task.workload)]
                 .into_iter()
+                .chain(folders.local_folder(&task.workload))
                 .chain(python.as_ref().map(PythonEnvironment::pip_cache))
                 .chain(package_dir.filter(|_| python.is_some()))
                 .chain(private_workdir.iter().flat_map(WorkingFolder::container_mounts))
@@ -316,7 +317,7 @@ pub(super) fn build_program(
         selections: spec.selections,
         streaming: StreamingSettings {
             channels: streamed_channels,
-            changes_dir: folders.changes_dir(task).join("streams"),
+            changes_dir: folders.overlays_dir(task).join("streams"),
             server: channel_server.clone(),
         },
         store,
@@ -345,6 +346,7 @@ pub(super) fn build_program(
         working_overlay: private_workdir.clone(),
         protected_data: stored_data,
         fetched_inputs: None,
+        mount_access: None,
         label: None,
         note: None,
         is_standalone: false,

@@ -344,10 +344,11 @@ impl RunFolderLease {
     ) -> Result<Option<ModelArtifact>, StoreError> {
         if exit.is_none_or(|it| it.is_replaceable && it.outcome != ExitOutcome::Succeeded) {
             let view = lock(&self.run.views).remove(&self.task);
-            let changes = self.folders.changes_dir(&self.task);
+            let folders = Arc::clone(&self.folders);
+            let task = self.task.clone();
             let deletion = run_blocking(move || {
                 drop(view);
-                force_remove_dir(&changes)
+                folders.remove_changes(&task)
             });
             // Anything left over is deleted with the command's folder.
             let _ = deletion.await;
@@ -457,11 +458,11 @@ impl RunFolderLease {
 
         let layout = run.layout.clone();
         let host_layout = folders.host_layout_for(task);
-        let changes: Vec<PathBuf> =
-            views.iter().map(|(task, _)| folders.changes_dir(task)).collect();
+        let tasks: Vec<TaskId> = views.iter().map(|(task, _)| task.clone()).collect();
         // No later process reuses a joining instance's folder.
         let is_disposable = self.is_joining && save_result.is_ok();
-        if changes.iter().any(|folder| StoredData::was_changed(&folder.join(STORED_DATA_DIR))) {
+        let stored_data_dir = |task: &TaskId| folders.overlays_dir(task).join(STORED_DATA_DIR);
+        if tasks.iter().any(|task| StoredData::was_changed(&stored_data_dir(task))) {
             run.notes.add(
                 "the changes to its data are dropped, because other runs also read that data: \
                  results belong in CLUSTER_OUTPUT_DIR"
@@ -469,16 +470,19 @@ impl RunFolderLease {
             );
         }
 
-        let runs_dir = folders.root();
+        let run_folders = Arc::clone(folders);
         let notes = run.notes.clone();
         let cleanup = run_blocking(move || {
             // Dropping the views releases the processes' mounts.
             drop(views);
-            changes
-                .iter()
-                .filter_map(|folder| OptMlSpec::salvage_files(folder, &runs_dir))
-                .for_each(|line| notes.add(line));
-            changes.iter().try_for_each(|folder| force_remove_dir(folder))?;
+            for task in &tasks {
+                let overlays_dir = run_folders.overlays_dir(task);
+                let salvage_dir = run_folders.salvage_dir(task);
+                if let Some(line) = OptMlSpec::salvage_files(&overlays_dir, &salvage_dir) {
+                    notes.add(line);
+                }
+            }
+            tasks.iter().try_for_each(|task| run_folders.remove_changes(task))?;
             match layout.owner {
                 LayoutOwner::Host => return Ok(()),
                 LayoutOwner::Instance | LayoutOwner::Library if is_fully_saved => {

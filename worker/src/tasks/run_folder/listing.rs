@@ -262,6 +262,7 @@ impl PartWalker<'_> {
             let process_path = folder.process_path.join(&name);
             let worker_path = folder.worker_path.join(&name);
             match name.to_str() {
+                Some(name) if store::nfs::is_silly_rename(name) => {}
                 Some(name) => {
                     let name = join_name(&folder.name, name);
                     let via_links = folder.via_links.clone();

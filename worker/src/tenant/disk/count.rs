@@ -66,8 +66,12 @@ impl ProjectUsage {
 }
 
 /// Returns each project's usage, keyed by project folder. `runs_dir` contains all commands'
-/// folders.
-pub(super) fn count_usage(runs_dir: &Path, space: &DiskSpace) -> BTreeMap<PathBuf, ProjectUsage> {
+/// folders, and `overlay_root` their parts on a local disk.
+pub(super) fn count_usage(
+    runs_dir: &Path,
+    overlay_root: Option<&Path>,
+    space: &DiskSpace,
+) -> BTreeMap<PathBuf, ProjectUsage> {
     let projects = runs_dir.with_file_name("projects");
     let owner = |path: &Path| path.symlink_metadata().ok().map(|it| it.uid());
     let measure_project = |folder: PathBuf| {
@@ -75,7 +79,13 @@ pub(super) fn count_usage(runs_dir: &Path, space: &DiskSpace) -> BTreeMap<PathBu
         let home_bytes = space.measure_folder(&folder, uid) + deleted_open_bytes(uid, &folder);
         let measure_run = |run: PathBuf| {
             let name: Name = run.file_name()?.to_str()?.parse().ok()?;
-            (owner(&run) == Some(uid)).then(|| (name, space.measure_folder(&run, uid)))
+            if owner(&run) != Some(uid) {
+                return None;
+            }
+
+            let local_folder = overlay_root.map(|root| root.join(name.as_str()));
+            let local_bytes = local_folder.map_or(0, |folder| space.measure_folder(&folder, uid));
+            Some((name, space.measure_folder(&run, uid) + local_bytes))
         };
         Some((
             folder,

@@ -136,7 +136,7 @@ impl CommandContext<'_> {
             [runs_dir.parent(), Some(runs_dir.as_path()), Some(scratch.as_path()), caches.parent()];
         worker_dirs
             .into_iter()
-            .chain([folders.stores.worker_store().folder()])
+            .chain([folders.stores.worker_store().folder(), folders.overlay_root()])
             .flatten()
             .map(Path::to_owned)
             .collect()
@@ -188,7 +188,7 @@ impl CommandContext<'_> {
                 .map(PathBuf::from)
                 .filter(can_overlay)
                 .collect(),
-            changes_dir: self.context.folders.changes_dir(self.task).join(STORED_DATA_DIR),
+            changes_dir: self.context.folders.overlays_dir(self.task).join(STORED_DATA_DIR),
         })
     }
 
@@ -255,7 +255,7 @@ impl CommandContext<'_> {
             shuffle_seeds: spec.shuffle_seeds.clone(),
             code_dir,
             is_code_copied: spec.source.is_some(),
-            changes_dir: changes.join(OptMlSpec::CHANGES_DIR),
+            changes_dir: self.context.folders.overlays_dir(self.task).join(OptMlSpec::CHANGES_DIR),
             passthrough_dirs: self.passthrough_dirs(),
             instance_type: spec.instance.as_ref().map_or("local", |it| &it.name).to_owned(),
             rank: rank.0,
