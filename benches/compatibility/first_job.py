@@ -133,6 +133,7 @@ class Network:
             run_command("ip", "-n", name, "link", "set", device, "up")
 
         (host_dir / "units").mkdir(parents=True)
+        (host_dir / "programs").mkdir()
         self.home(host).mkdir(mode=0o700)
         accounts = [f"{user}:*:0:0::{self.home(host)}:/bin/bash\n" for user in ("root", "ann")]
         (host_dir / "passwd").write_text(
@@ -148,6 +149,7 @@ class Network:
             "/etc/hosts": folder / "hosts",
             "/etc/ssh/ssh_config": folder / "ssh_config",
             "/etc/passwd": host_dir / "passwd",
+            "/usr/local/bin": host_dir / "programs",
             "/etc/systemd/system": host_dir / "units",
         }
         script = [f"mount --bind {source} {target}" for target, source in mounts.items()]

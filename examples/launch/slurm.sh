@@ -11,6 +11,7 @@
 #        slurm.sh [--store=URI] [--name=NAME] JOB.toml [OPTION OF cluster submit...]
 #
 # A later Slurm job with the same store and name continues the run. The AWS_* variables give access to S3.
+# The changes to an image cannot be kept on a shared folder. They go to the node's COHORT_OVERLAY_DIR, TMPDIR or /var/tmp.
 # COHORT_PLAINTEXT_DATA=true turns off the encryption between ranks, which a job file on several GPUs needs.
 #SBATCH --nodes=2
 #SBATCH --ntasks-per-node=1

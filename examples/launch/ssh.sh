@@ -6,6 +6,7 @@
 # The store is a bucket, or a folder that all hosts share, such as file:///shared/cohort. With three hosts or more, the first
 # three run coordinators. systemd starts the cluster again when a host restarts. Run the script again to update
 # `cluster`, or with more hosts to add workers: the coordinators stay the same.
+# A host keeps its files in ~/cohort, or in ~/cohort/hosts/NAME if that folder is on a network file system.
 # The hosts get the keys, the region, the endpoint and the certificate authority of S3 from the AWS_* variables of this
 # shell, and COHORT_OFFLINE.
 # COHORT_NAMES has more names of the coordinators, separated by commas, such as that of a load balancer.
@@ -167,25 +168,104 @@ cluster certs --output "$dir" --names "$names${aliases:+,$aliases}" >/dev/null
 config "$dir" 1 "" >"$dir/cluster.toml"
 # With roles on, the users of the projects run it, too.
 install -m 755 "$(command -v cluster)" "$dir"
-# Everything is in ~/cohort, so that an ordinary user can install it, too.
-unit | sed '/^StateDirectory=/d; s|^WorkingDirectory=.*|WorkingDirectory=%h/cohort|
-    s|^ExecStart=.*|ExecStart=%h/cohort/cluster %i --config host.toml|' >"$dir/cohort@.service"
+unit | sed '/^StateDirectory=/d' >"$dir/cohort@.service"
 
-# Runs on each host. An ordinary user's services also run while the user is not logged in.
+# Hosts that share a home also share the user's systemd units. So the unit runs this script, which finds the host's folder.
+cat >"$dir/start.sh" <<'START'
+# Prints the folder of this host, relative to ~/cohort, or nothing if it is not part of a cluster.
+host_folder() {
+    if is_local_disk; then
+        echo .
+        return
+    fi
+    for file in hosts/*/hostname; do
+        if [ "$(cat "$file" 2>/dev/null)" = "$(uname -n)" ]; then dirname "$file"; fi
+    done
+}
+
+is_local_disk() {
+    case $(stat --file-system --format=%T .) in
+    ext2* | xfs | btrfs | zfs | f2fs | tmpfs | overlayfs) return 0 ;;
+    *) return 1 ;;
+    esac
+}
+
+# Starts the coordinator or the worker, unless only other hosts run it.
+start() {
+    folder=$(host_folder)
+    if [ -z "$folder" ] || { [ -e "$folder/services" ] && ! grep -qw "cohort@$1" "$folder/services"; }; then
+        echo "this host, $(uname -n), runs no $1; if its hostname has changed, run \`cluster launch ssh\` again"
+        exit 0
+    fi
+    cd "$folder" || exit
+    exec ./cluster "$1" --config host.toml
+}
+
+if [ $# = 1 ]; then start "$1"; fi
+START
+
+# Runs on each host, in a temporary folder below ~/cohort. The arguments are the worker's name and the services.
 cat >"$dir/install.sh" <<'INSTALL'
 set -eu
+name=$1
+shift
+services=("$@")
+incoming=$PWD
+trap 'rm -rf "$incoming"' EXIT
 # Fails if this host has another processor or an older glibc.
 ./cluster --version >/dev/null
-units=/etc/systemd/system user=--system
-if [ "$(id -u)" != 0 ]; then
+
+cd ..
+# Without arguments, this only defines functions.
+set --
+. "$incoming/start.sh"
+
+folder=.
+if ! is_local_disk; then
+    folder=hosts/$name
+    other_folder=$(host_folder)
+    if [ "${other_folder:-$folder}" != "$folder" ]; then
+        echo "$name: $PWD/$other_folder belongs to a host that also has the hostname \`$(uname -n)\`" >&2
+        echo "hosts that share a home need different hostnames; if it is the same host, use its earlier name or delete that folder" >&2
+        exit 2
+    fi
+    mkdir -p "$folder"
+    uname -n >"$folder/hostname"
+
+    # With earlier releases, all hosts kept their data in one folder, where it stays.
+    if [ -d "state/worker-$name" ] && [ ! -e "$folder/state" ]; then ln -s ../../state "$folder/state"; fi
+    if grep -qsx "name = \"$name\"" host.toml; then rm -f host.toml token host.pem host.key; fi
+fi
+mv -f "$incoming/start.sh" .
+mv -f "$incoming"/{cluster,host.toml,ca.pem,s3-ca.pem,token,host.pem,host.key} "$folder"
+echo "${services[*]}" >"$folder/services"
+cd "$folder"
+
+if [ "$(id -u)" = 0 ]; then
+    units=/etc/systemd/system user=--system
+    working_dir=%h/cohort
+    if [ "$folder" != . ]; then working_dir+=/$folder; fi
+    # SELinux does not let a system service start a program in a home.
+    program=/usr/local/bin/cluster
+    if ! { install -D -m 755 cluster "$program.new" && mv -f "$program.new" "$program"; }; then
+        echo "$name: cannot write $program, so the services use $PWD/cluster" >&2
+        program=$working_dir/cluster
+    fi
+    command="$program %i --config host.toml"
+else
     units=$HOME/.config/systemd/user user=--user
+    working_dir=%h/cohort
+    command="/bin/sh %h/cohort/start.sh %i"
+    # The user's services also run while the user is not logged in.
     loginctl enable-linger
 fi
+
 mkdir -p "$units"
-cp cohort@.service "$units"
+sed "s|^WorkingDirectory=.*|WorkingDirectory=$working_dir|; s|^ExecStart=.*|ExecStart=$command|" \
+    "$incoming/cohort@.service" >"$units/cohort@.service"
 systemctl "$user" daemon-reload
-systemctl "$user" enable --quiet "$@"
-systemctl "$user" restart "$@"
+systemctl "$user" enable --quiet "${services[@]}"
+systemctl "$user" restart "${services[@]}"
 if [ "${WAIT:-}" ]; then
     echo "waiting for the coordinators to elect a leader" >&2
     until ./cluster --config host.toml workers >/dev/null 2>&1; do
@@ -233,9 +313,10 @@ for host; do
     if [ -e "$dir/identities" ] && [ "$services" = cohort@worker ]; then
         secrets=(--transform 's/^worker-.*\.token$/token/;s/^worker-.*\./host./' "worker-$name".{token,pem,key})
     fi
+    incoming=cohort/.incoming-$name
     # shellcheck disable=SC2029
-    tar -C "$dir" -I 'gzip -1' -c cluster cohort@.service install.sh host.toml ca.pem s3-ca.pem "${secrets[@]}" |
-        ssh -- "$host" "mkdir -p cohort && cd cohort && tar -xzp --no-same-owner && WAIT=$wait bash install.sh $services"
+    tar -C "$dir" -I 'gzip -1' -c cluster cohort@.service install.sh start.sh host.toml ca.pem s3-ca.pem "${secrets[@]}" |
+        ssh -- "$host" "mkdir -p $incoming && cd $incoming && tar -xzp --no-same-owner && WAIT=$wait bash install.sh $name $services"
     echo "$host: $services"
 done
 echo "$members" >"$dir/members"

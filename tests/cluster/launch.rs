@@ -1,5 +1,6 @@
 //! Tests the launch scripts in `examples/launch` with real processes.
 
+mod installation;
 mod startup;
 mod waits;
 
@@ -171,7 +172,7 @@ if [ "$2" != restart ]; then exit; fi
 cd ~/cohort
 for service in "${@:3}"; do
     role=${service#cohort@}
-    command=$(sed -n 's/^ExecStart=//p' cohort@.service)
+    command=$(sed -n 's/^ExecStart=//p' ~/.config/systemd/user/cohort@.service)
     command=${command//%h/$HOME} command=${command//%i/$role}
     if [ -e "$role.pid" ]; then
         kill "$(<"$role.pid")"
@@ -213,6 +214,8 @@ fn a_cluster_is_installed_over_ssh() {
     generate_key("user");
     write_script(&folder.join("bin/systemctl"), MOCK_SYSTEMCTL);
     write_script(&folder.join("bin/loginctl"), "true");
+    // Install as an ordinary user, which leaves the system's folders alone.
+    write_script(&folder.join("bin/id"), "echo 1000");
 
     let ports = free_ports(4);
     let hosts = ["127.0.0.2", "127.0.0.3", "127.0.0.4"];
