@@ -7,13 +7,13 @@ use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::fs::{self, File};
 use std::io;
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime};
 
 use api::spec::image::check_digest;
 use futures::{StreamExt, TryStreamExt, stream};
 use nix::sys::statvfs::statvfs;
+use store::LockFile;
 
 use super::Layer;
 use crate::exec::cache::HostCache;
@@ -32,7 +32,7 @@ const UNPACKED_SIZE_FACTOR: u64 = 4;
 /// value exists. Only the process that is creating the image's entry may write to it.
 pub(super) struct LayerDownloads {
     pub(super) folder: PathBuf,
-    lock: File,
+    lock: LockFile,
 }
 
 /// Returns the folder for the layers of the image with this cache entry name.
@@ -40,21 +40,17 @@ pub(super) fn downloads_folder(cache: &HostCache, image_id: &str) -> PathBuf {
     cache.0.join(format!("{image_id}-layers"))
 }
 
-fn open_or_create(path: &Path) -> io::Result<File> {
-    File::options().read(true).write(true).create(true).truncate(false).open(path)
-}
-
 impl LayerDownloads {
     pub(super) fn open(folder: PathBuf) -> io::Result<Self> {
         let lock_path = folder.with_extension("lock");
         loop {
-            let lock = open_or_create(&lock_path)?;
-            lock.lock_shared()?;
+            let lock = LockFile::open(&lock_path)?;
+            let lock_result = lock.lock_shared();
 
             // An eviction may have deleted the lock file in the meantime.
-            let inode = lock.metadata()?.ino();
-            if lock_path.metadata().is_ok_and(|current| current.ino() == inode) {
-                let _ = lock.set_modified(SystemTime::now());
+            if lock.is_at(&lock_path) {
+                lock_result?;
+                let _ = lock.file().set_modified(SystemTime::now());
                 fs::create_dir_all(&folder)?;
                 return Ok(Self { folder, lock });
             }
@@ -100,7 +96,9 @@ impl LayerDownloads {
         let digest = digest.to_string_lossy();
         check_digest(&digest).map_err(|error| layer_error(number, &io::Error::other(error)))?;
 
-        let file = open_or_create(&self.folder.join(&*digest))?;
+        let path = self.folder.join(&*digest);
+        let file =
+            File::options().read(true).write(true).create(true).truncate(false).open(path)?;
         let result = registry.download_layer(&digest, bytes, &file).await;
         result.map_err(|error| layer_error(number, &error))
     }
@@ -130,7 +128,7 @@ impl LayerDownloads {
 
     /// Deletes the layers, unless another process is using them. What remains is evicted later.
     pub(super) fn delete(self) {
-        let is_unused = self.lock.unlock().is_ok() && self.lock.try_lock().is_ok();
+        let is_unused = self.lock.unlock().is_ok() && self.lock.try_lock().unwrap_or(false);
         if is_unused && force_remove_dir(&self.folder).is_ok() {
             let _ = fs::remove_file(self.folder.with_extension("lock"));
         }
