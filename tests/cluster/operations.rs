@@ -303,6 +303,7 @@ fn the_helm_chart_installs_and_matches_the_launch_manifests() {
     let values = json!({
         "httpSettings": "hosts = ['ml.example']", "settings": "[worker]\nslots = 3\n", "workers": 0, "privileged": true, "workerIdentities": "cohort-workers",
         "imagePullSecrets": [{ "name": "registry" }], "serviceAccountName": "cohort",
+        "coordinatorSettings": "worker_lease = '20s'", "readOnlyCgroups": true,
         "coordinatorResources": { "requests": { "cpu": "1" } }, "coordinatorNodeSelector": { "pool": "small" },
         "workerResources": { "limits": { "memory": "8Gi" } }, "workerNodeSelector": { "pool": "gpus" },
         "workerTolerations": [{ "key": "nvidia.com/gpu", "operator": "Exists" }],
@@ -333,6 +334,8 @@ fn the_helm_chart_installs_and_matches_the_launch_manifests() {
         ("s3://bucket/a\"b: #{{ $c }}", 3)
     );
     assert_eq!(config.http.hosts, ["ml.example"]);
+    assert_eq!(config.coordinator.worker_lease.0.as_secs(), 20);
+    assert!(!worker["env"].to_string().contains("COHORT_OWN_CGROUP"), "{worker}");
 }
 
 /// Returns the `data` field of a Prometheus response. HTTP/1.0 avoids chunked encoding.

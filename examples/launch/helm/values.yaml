@@ -13,6 +13,8 @@ key: ""
 settings: ""
 # More lines of its table [http], such as `apps_url`, which notebooks need with `cluster roles on --strict`.
 httpSettings: ""
+# More lines of its table [coordinator], such as a longer `worker_lease` for slow nodes.
+coordinatorSettings: ""
 
 # The disk of each coordinator. Empty: the default class.
 storage: 10Gi

@@ -31,6 +31,9 @@ data:
       { node = 2, address = "cohort-coordinator-1.cohort:7070" },
       { node = 3, address = "cohort-coordinator-2.cohort:7070" },
     ]
+    {{- if .Values.coordinatorSettings }}
+    {{- .Values.coordinatorSettings | nindent 4 }}
+    {{- end }}
     [http]
     listen = "0.0.0.0:7080"
     {{- if .Values.httpSettings }}
@@ -73,8 +76,8 @@ spec:
   template:
     metadata:
       labels: { app: cohort-coordinator }
-      {{- if or .Values.settings .Values.httpSettings }}
-      annotations: { cohort/settings: {{ print .Values.settings .Values.httpSettings | sha256sum | toJson }} }
+      {{- if or .Values.settings .Values.httpSettings .Values.coordinatorSettings }}
+      annotations: { cohort/settings: {{ print .Values.settings .Values.httpSettings (default "" .Values.coordinatorSettings) | sha256sum | toJson }} }
       {{- end }}
     spec:
       # The secrets have mode 0440. With this group, an image whose user is not root can read them; tasks drop it.
@@ -156,8 +159,8 @@ spec:
   template:
     metadata:
       labels: { app: cohort-worker }
-      {{- if or .Values.settings .Values.httpSettings }}
-      annotations: { cohort/settings: {{ print .Values.settings .Values.httpSettings | sha256sum | toJson }} }
+      {{- if or .Values.settings .Values.httpSettings .Values.coordinatorSettings }}
+      annotations: { cohort/settings: {{ print .Values.settings .Values.httpSettings (default "" .Values.coordinatorSettings) | sha256sum | toJson }} }
       {{- end }}
     spec:
       # The secrets have mode 0440. With this group, an image whose user is not root can read them; tasks drop it.
