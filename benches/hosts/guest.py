@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Self
 
 from harness.cluster import free_ports
+
 from hosts.guest_image import CACHE, build_image, qemu_command
 
 # Where the guest mounts `Guest.share`.

@@ -12,11 +12,24 @@ from pathlib import Path
 CACHE = Path(os.environ.get("XDG_CACHE_HOME", Path.home() / ".cache")) / "cohort-hosts"
 QEMU = "qemu-system-x86_64"
 
-BASE_PACKAGES = (
-    "busybox-static ca-certificates curl dbus-user-session fuse3 iproute2 kmod libpam-systemd "
-    "linux-image-amd64 nfs-kernel-server openssh-server polkitd procps python3-venv systemd-sysv "
-    "udev"
-).split()
+BASE_PACKAGES = [
+    "busybox-static",
+    "ca-certificates",
+    "curl",
+    "dbus-user-session",
+    "fuse3",
+    "iproute2",
+    "kmod",
+    "libpam-systemd",
+    "linux-image-amd64",
+    "nfs-kernel-server",
+    "openssh-server",
+    "polkitd",
+    "procps",
+    "python3-venv",
+    "systemd-sysv",
+    "udev",
+]
 
 # The initramfs only mounts the disk. Debian's own is slow to build, and slow to emulate.
 INIT = """#!/bin/busybox sh
