@@ -177,7 +177,7 @@ fn list_files(path: &Path, key: String) -> Vec<BucketObject> {
         }];
     }
 
-    let entries = fs::read_dir(path).into_iter().flatten().flatten();
+    let entries = crate::nfs::read_dir(path).into_iter().flatten().flatten();
     let list_entry = |entry: fs::DirEntry| {
         list_files(&entry.path(), format!("{key}/{}", entry.file_name().display()))
     };
@@ -226,7 +226,7 @@ pub fn is_valid_path(key: &str) -> bool {
 
 /// Returns whether a folder contains a file at any depth.
 pub fn has_files(folder: &Path) -> bool {
-    let entries = fs::read_dir(folder).into_iter().flatten().flatten();
+    let entries = crate::nfs::read_dir(folder).into_iter().flatten().flatten();
     entries.map(|entry| entry.path()).any(|path| !path.is_dir() || has_files(&path))
 }
 
@@ -298,7 +298,7 @@ pub fn find_keys(
     prefix: &str,
     keys: &mut Vec<String>,
 ) -> io::Result<()> {
-    let entries = match fs::read_dir(folder) {
+    let entries = match crate::nfs::read_dir(folder) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
         entries => entries?,
     };

@@ -465,7 +465,7 @@ fn remove_via_trash(path: &Path, trash: &Path) -> io::Result<()> {
         result => result.map(|()| trash)?,
     };
     if path_to_delete.symlink_metadata()?.is_dir() {
-        fs::remove_dir_all(path_to_delete)
+        crate::nfs::remove_dir_all(path_to_delete)
     } else {
         fs::remove_file(path_to_delete)
     }

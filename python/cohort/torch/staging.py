@@ -39,7 +39,8 @@ def prune_checkpoints(checkpoints: list[tuple[int, Path]], newest: int) -> None:
     """Deletes all but the last few checkpoints up to step `newest`."""
     for path in [path for step, path in checkpoints if step <= newest][:-RETAINED_CHECKPOINTS]:
         if path.is_dir():
-            shutil.rmtree(path)
+            # NFS cannot delete a checkpoint that the program still has open.
+            shutil.rmtree(path, ignore_errors=True)
         else:
             path.unlink()
 

@@ -24,7 +24,6 @@ use nix::sys::statvfs::statvfs;
 use crate::error::StoreError;
 use crate::local::subfolders;
 use crate::lock_file::LockFile;
-use crate::nfs::is_silly_rename;
 
 /// Unused data is evicted until a tenth of the disk is free, to leave space for checkpoints and
 /// logs.
@@ -246,10 +245,18 @@ fn remove_unused_versions(
     source: &Path,
     should_keep: &dyn Fn(&str) -> bool,
 ) -> Result<(), StoreError> {
-    for version in subfolder_paths(source)?.iter().filter(|path| !path.ends_with(OBJECTS_FOLDER)) {
+    // The reverse order deletes a leftover `VERSION.old` before `VERSION` needs that name.
+    let folders = subfolder_paths(source)?;
+    for version in folders.iter().rev().filter(|path| !path.ends_with(OBJECTS_FOLDER)) {
         let is_unused = open_lock_file(version)?.try_lock();
         if is_unused.map_err(|error| StoreError::from_local_io(version, &error))? {
-            remove_folder(version)?;
+            // Rename the version first, so that a partly deleted one is never found.
+            let trash = version.with_extension("old");
+            if trash != *version {
+                std::fs::rename(version, &trash)
+                    .map_err(|error| StoreError::from_local_io(version, &error))?;
+            }
+            remove_folder(&trash)?;
             // Deleting the version's lock file is safe: a process opens it only while holding the
             // source's lock.
             let _ = std::fs::remove_file(lock_path(version));
@@ -264,17 +271,13 @@ fn remove_unlinked_objects(
 ) -> Result<(), StoreError> {
     let objects = source.join(OBJECTS_FOLDER);
     let to_store_error = |error| StoreError::from_local_io(&objects, &error);
-    let entries = match std::fs::read_dir(&objects) {
+    let entries = match crate::nfs::read_dir(&objects) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
         entries => entries.map_err(to_store_error)?,
     };
 
     for entry in entries {
         let entry = entry.map_err(to_store_error)?;
-        if is_silly_rename(entry.file_name()) {
-            continue;
-        }
-
         let result = entry.metadata().and_then(|metadata| {
             let is_linked = metadata.nlink() > 1;
             match is_linked || entry.file_name().to_str().is_some_and(should_keep) {
@@ -300,7 +303,7 @@ fn create_folder(path: &Path) -> Result<(), StoreError> {
 }
 
 fn remove_folder(path: &Path) -> Result<(), StoreError> {
-    std::fs::remove_dir_all(path).map_err(|error| StoreError::from_local_io(path, &error))
+    crate::nfs::remove_dir_all(path).map_err(|error| StoreError::from_local_io(path, &error))
 }
 
 pub(super) fn lock_path(folder: &Path) -> PathBuf {

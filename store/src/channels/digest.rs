@@ -153,7 +153,7 @@ async fn digest_path(mut builder: DigestBuilder, root: &Path) -> io::Result<Data
         if metadata.is_file() {
             builder.add_file(path.strip_prefix(root).unwrap_or(&path), path.clone(), &metadata);
         } else if metadata.is_dir() && visited_folders.insert((metadata.dev(), metadata.ino())) {
-            let entries = match fs::read_dir(&path) {
+            let entries = match crate::nfs::read_dir(&path) {
                 Err(error) if error.kind() == io::ErrorKind::PermissionDenied => continue,
                 entries => entries?,
             };

@@ -2,7 +2,6 @@
 //! downloaded, or read range by range with a [`ChannelReader`](super::reader::ChannelReader).
 
 use std::collections::BTreeSet;
-use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -248,7 +247,7 @@ impl ChannelListing {
 /// Returns the keys of a folder's entries in descending order, so that a stack yields them sorted.
 fn child_keys(folder: &Path, folder_key: &str) -> io::Result<Vec<String>> {
     let mut keys = Vec::new();
-    for entry in fs::read_dir(folder)? {
+    for entry in crate::nfs::read_dir(folder)? {
         keys.push([folder_key, entry?.file_name().to_string_lossy().as_ref()].concat());
     }
     keys.sort_unstable_by(|left, right| right.cmp(left));

@@ -90,7 +90,7 @@ fn list_local_folder(
     start_after: &str,
     max_entries: usize,
 ) -> io::Result<FolderListing> {
-    let entries = match fs::read_dir(folder) {
+    let entries = match crate::nfs::read_dir(folder) {
         Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => {
             return Ok(FolderListing::default());
         }

@@ -135,7 +135,7 @@ impl FileTree {
         let mut folders = vec![root.to_owned()];
         while let Some(folder) = folders.pop() {
             let to_store_error = |error| StoreError::from_local_io(&folder, &error);
-            let entries = match fs::read_dir(&folder) {
+            let entries = match crate::nfs::read_dir(&folder) {
                 Err(error) if error.kind() == ErrorKind::NotFound => continue,
                 entries => entries.map_err(to_store_error)?,
             };

@@ -273,7 +273,7 @@ impl Jail {
                 // `chown` would also change.
                 force_remove_dir(&folder.join("changes"))?;
                 chown_recursive(&folder, &self.user)
-                    .map_err(|error| self.user_error(&error.to_string()))?;
+                    .map_err(|error| self.chown_error(&folder, &error))?;
             }
         }
 
@@ -324,6 +324,18 @@ impl Jail {
             ))),
             false => Ok(()),
         }
+    }
+
+    fn chown_error(&self, folder: &Path, error: &io::Error) -> io::Error {
+        if !store::nfs::is_nfs(folder) {
+            return self.user_error(&error.to_string());
+        }
+        io::Error::other(format!(
+            "cannot give `{}` to the user `{}`: {error}; set `cluster.dir` to a folder on a local \
+             disk, or export this one with the NFS option `no_root_squash`",
+            folder.display(),
+            self.user.name
+        ))
     }
 
     /// Returns the error for a host that cannot run as this user.

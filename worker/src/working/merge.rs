@@ -15,8 +15,6 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use store::nfs::is_silly_rename;
-
 use super::appends::read_append_log;
 use super::journal::{Journal, WriteRecord};
 use super::synced::SyncState;
@@ -139,9 +137,7 @@ impl<'a> Merger<'a> {
         folder: &Path,
         entries: &mut Vec<(PathBuf, Metadata)>,
     ) -> io::Result<()> {
-        let children = fs::read_dir(self.changes_dir.join(folder))?;
-        let children = children
-            .filter(|entry| !entry.as_ref().is_ok_and(|it| is_silly_rename(it.file_name())));
+        let children = store::nfs::read_dir(&self.changes_dir.join(folder))?;
         let children = children.map(|entry| Ok(folder.join(entry?.file_name())));
         for path in children.collect::<io::Result<BTreeSet<_>>>()? {
             let run_path = self.changes_dir.join(&path);
@@ -301,8 +297,7 @@ impl<'a> Merger<'a> {
                  folder; delete it yourself, or use --shared-folder",
             ))
         } else if user_metadata.is_dir() {
-            let entries = fs::read_dir(&user_path).into_iter().flatten().flatten();
-            for entry in entries.filter(|entry| !is_silly_rename(entry.file_name())) {
+            for entry in store::nfs::read_dir(&user_path).into_iter().flatten().flatten() {
                 self.delete(&path.join(entry.file_name()), cutoff);
             }
             // The folder stays if others wrote to it, or if the run recreated it.

@@ -19,7 +19,6 @@ use std::time::SystemTime;
 use api::random::random_hex;
 use nix::sys::statvfs::statvfs;
 use nix::unistd::{AccessFlags, access, getgid, getuid};
-use store::nfs::is_silly_rename;
 
 use super::best::Objective;
 use super::journal::Journal;
@@ -143,7 +142,9 @@ impl WorkingFolder {
         let mut entries: Vec<FolderEntry> = Vec::new();
         let mut folders = VecDeque::from([(None, PathBuf::new())]);
         while let Some((folder_index, folder)) = folders.pop_front() {
-            let Ok(children) = fs::read_dir(self.user_folder.join(&folder)) else { continue };
+            let Ok(children) = store::nfs::read_dir(&self.user_folder.join(&folder)) else {
+                continue;
+            };
             let max_children = folder_index.map_or(usize::MAX, |_: usize| MAX_FOLDER_ENTRIES);
             let children: Vec<_> = children.flatten().take(max_children).collect();
             if let Some(folder_index) = folder_index {
@@ -156,7 +157,7 @@ impl WorkingFolder {
             for entry in children {
                 let (name, Ok(metadata)) = (entry.file_name(), entry.metadata()) else { continue };
                 let path = folder.join(&name);
-                if hidden_paths.contains(&path) || is_silly_rename(&name) {
+                if hidden_paths.contains(&path) {
                     continue;
                 }
                 if metadata.is_dir()

@@ -216,12 +216,12 @@ impl WorkingFolder {
         let mut files = Vec::new();
         let mut folders = VecDeque::from([PathBuf::new()]);
         while let Some(folder) = folders.pop_front() {
-            for entry in fs::read_dir(root.join(&folder)).into_iter().flatten().flatten() {
+            for entry in store::nfs::read_dir(&root.join(&folder)).into_iter().flatten().flatten() {
                 let Ok(metadata) = entry.metadata() else { continue };
                 let name = entry.file_name();
                 let is_skipped =
                     name == "__pycache__" || SKIPPED_FOLDERS.iter().any(|it| name == *it);
-                if metadata.is_file() && !store::nfs::is_silly_rename(&name) {
+                if metadata.is_file() {
                     files.push((folder.join(name), metadata));
                 } else if metadata.is_dir()
                     && !is_skipped

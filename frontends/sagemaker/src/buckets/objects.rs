@@ -454,7 +454,7 @@ impl PendingObject {
 
 /// Returns the sorted entry names in a folder.
 pub(super) fn list_names(folder: &Path) -> S3Result<Vec<String>> {
-    let entries = fs::read_dir(folder).map_err(io_to_s3_error)?.flatten();
+    let entries = store::nfs::read_dir(folder).map_err(io_to_s3_error)?.flatten();
     let mut names: Vec<_> = entries.filter_map(|it| it.file_name().into_string().ok()).collect();
     names.sort();
     Ok(names)

@@ -1,6 +1,5 @@
 //! Multipart uploads. An upload is a folder of parts, which are joined into one file at the end.
 
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -69,7 +68,7 @@ impl LocalBuckets {
         for name in list_names(&upload.folder)? {
             self.remove(&upload.folder.join(name), |_| true)?;
         }
-        fs::remove_dir_all(&upload.folder).map_err(io_to_s3_error)
+        store::nfs::remove_dir_all(&upload.folder).map_err(io_to_s3_error)
     }
 
     pub(super) async fn start_upload(

@@ -251,8 +251,8 @@ def train(job: Job, scratch: Path) -> None:
 def main() -> None:
     job = Job(__package__)
     try:
-        # Avoid /tmp, which may be backed by memory.
-        with tempfile.TemporaryDirectory(dir=job.base) as scratch:
+        # Avoid /tmp, which may be backed by memory. On NFS, open files make the cleanup fail.
+        with tempfile.TemporaryDirectory(dir=job.base, ignore_cleanup_errors=True) as scratch:
             train(job, Path(scratch))
     except InputError as error:
         sys.exit(str(error))

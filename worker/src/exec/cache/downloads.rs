@@ -14,7 +14,6 @@ use std::time::SystemTime;
 
 use nix::unistd::syncfs;
 use store::LockFile;
-use store::nfs::is_silly_rename;
 
 use super::LOCK_POLL_INTERVAL;
 use super::entry::{create_lock_file, lock_if_unused};
@@ -103,9 +102,7 @@ impl DownloadCache {
 
     /// Lists everything except the lock file and the tag by which uv recognises its cache.
     fn contents(&self) -> io::Result<Vec<PathBuf>> {
-        let children = fs::read_dir(&self.0)?.flatten();
-        let paths =
-            children.filter(|child| !is_silly_rename(child.file_name())).map(|child| child.path());
+        let paths = store::nfs::read_dir(&self.0)?.flatten().map(|child| child.path());
         Ok(paths
             .filter(|path| !path.ends_with(LOCK_FILE) && !path.ends_with("CACHEDIR.TAG"))
             .collect())

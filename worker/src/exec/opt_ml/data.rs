@@ -45,7 +45,7 @@ impl DataChannel<'_> {
             };
             let metadata = fs::metadata(&path).map_err(add_path_to_error)?;
             if metadata.is_dir() {
-                let children = fs::read_dir(&path).map_err(add_path_to_error)?.take(limit);
+                let children = store::nfs::read_dir(&path).map_err(add_path_to_error)?.take(limit);
                 let children = children.map(|entry| entry.map(|entry| entry.path()));
                 pending.extend(children.collect::<io::Result<BTreeSet<_>>>()?.into_iter().rev());
             }

@@ -257,12 +257,11 @@ impl PartWalker<'_> {
     }
 
     fn push_children(&mut self, folder: &PendingEntry) -> io::Result<()> {
-        for entry in fs::read_dir(&folder.worker_path)? {
+        for entry in store::nfs::read_dir(&folder.worker_path)? {
             let name = entry?.file_name();
             let process_path = folder.process_path.join(&name);
             let worker_path = folder.worker_path.join(&name);
             match name.to_str() {
-                Some(name) if store::nfs::is_silly_rename(name) => {}
                 Some(name) => {
                     let name = join_name(&folder.name, name);
                     let via_links = folder.via_links.clone();
