@@ -1,3 +1,4 @@
+#!/usr/bin/env python3
 """Downloads a large image from a mock registry that expires tokens, limits rates, and cuts or stalls
 connections. Counts the bytes that the registry sends.
 
