@@ -101,6 +101,9 @@ pub struct ExecPlan<S: PlanSections = ReplicaSections> {
     #[serde(default)]
     #[serde(rename = "fetched")]
     pub fetched_inputs: Option<FetchedInputs>,
+    /// How the program's user can mount. Set by a root worker when it drops its privileges.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub mount_access: Option<MountAccess>,
     /// The task's credentials for calls to the cluster.
     #[serde(default)]
     pub client: Option<S::Client>,
@@ -131,6 +134,21 @@ pub struct ExecPlan<S: PlanSections = ReplicaSections> {
     /// Whether `cluster serve` or `cluster predict` starts the program, without a worker.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_standalone: bool,
+}
+
+/// An inherited descriptor that lets a project's user mount, on a host that may refuse user
+/// namespaces to unprivileged users.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum MountAccess {
+    /// A user namespace that the user owns, without ID maps.
+    UserNamespace(RawFd),
+    /// A connection to a child process that mounts on the user's behalf.
+    Helper {
+        /// The connection.
+        socket: RawFd,
+        /// The child's process ID.
+        pid: i32,
+    },
 }
 
 /// The channels that a program asked to stream.
@@ -206,10 +224,15 @@ impl FetchedInputs {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct ReplicaSettings {
     /// An inherited pipe. When the program starts, its port is written to the pipe as two bytes, or
-    /// 0 if the program is not a server.
+    /// 0 if the program is not a server. Any number of [`Self::IMAGE_PROGRESS`] may come first.
     pub pipe: RawFd,
     /// Whether the program serves HTTP requests itself.
     pub is_server: bool,
+}
+
+impl ReplicaSettings {
+    /// Says on the pipe that fetching the image has made progress. No program gets this port.
+    pub const IMAGE_PROGRESS: u16 = 1;
 }
 
 impl ExecPlan {

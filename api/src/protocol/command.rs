@@ -215,6 +215,12 @@ pub enum Command {
         /// The worker.
         worker: Name,
     },
+    /// Tells the leader that an autoscaler can add workers, so that it queues work that none of
+    /// the present workers can run. Returns `null`.
+    AnnouncePool {
+        /// How long the announcement holds unless it is repeated.
+        valid_for: TimeSpan,
+    },
     /// Lists the waiting workloads and their reasons. Returns a
     /// [`QueueView`](crate::queue::QueueView).
     Queue,
@@ -264,6 +270,7 @@ impl Command {
             Self::Workers => "workers",
             Self::AllWorkers => "all-workers",
             Self::ForgetWorker { .. } => "forget-worker",
+            Self::AnnouncePool { .. } => "announce-pool",
             Self::Queue => "queue",
             Self::Flight { .. } => "flight",
         }

@@ -1,6 +1,7 @@
 //! The messages that processes exchange, and how they connect.
 
 pub mod app;
+pub mod capabilities;
 pub mod command;
 pub mod connect;
 pub mod control;
