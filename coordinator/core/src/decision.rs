@@ -147,6 +147,11 @@ pub enum LeaderInput {
         /// The load, keyed by workload name.
         demands: BTreeMap<Name, RequestLoad>,
     },
+    /// An autoscaler can add workers.
+    PoolAnnounced {
+        /// How long that holds unless it is announced again.
+        valid_for_ms: u64,
+    },
     /// Records move to the archive.
     Archive(ArchiveUpdate),
     /// Time has passed.

@@ -28,6 +28,7 @@
 mod adoption;
 mod archive;
 mod backfill;
+mod capabilities;
 mod claims;
 mod client;
 mod cordon;
@@ -217,6 +218,10 @@ impl Leader {
         match input {
             LeaderInput::WasPaused { milliseconds } => {
                 self.compensate_for_pause(milliseconds);
+                return draft.finish();
+            }
+            LeaderInput::PoolAnnounced { valid_for_ms } => {
+                self.workers.expect_pool_until(self.now.plus(valid_for_ms));
                 return draft.finish();
             }
             LeaderInput::Archive(step) => {

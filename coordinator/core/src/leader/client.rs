@@ -128,10 +128,16 @@ impl Leader {
                     WorkloadSpec::Replicas(replicas) => {
                         self.deploy_replicas(draft, records, &origin, replicas)
                     }
-                    spec => self.submit(draft, records, &origin, spec),
+                    spec => {
+                        self.check_capabilities(records, &origin, &spec)?;
+                        self.submit(draft, records, &origin, spec)
+                    }
                 }
             }
-            Command::Apply(apply) => self.apply(draft, records, &origin, apply),
+            Command::Apply(apply) => {
+                self.check_capabilities_of_children(records, &origin, &apply)?;
+                self.apply(draft, records, &origin, apply)
+            }
             Command::Tag { kind, name, set, remove } => self.update_tags(
                 draft,
                 records,
@@ -187,6 +193,7 @@ impl Leader {
             | Command::Renewal { .. }
             | Command::Workers
             | Command::AllWorkers
+            | Command::AnnouncePool { .. }
             | Command::Queue
             | Command::StoredRuns { .. }
             | Command::Adopt(_)

@@ -290,9 +290,10 @@ impl<'a> SchedulingCycle<'a> {
             };
             let failed_setup = workload.describe_failed_setup();
             let release_note = leader.describe_release_restriction(workload);
+            let capability_note = leader.describe_missing_capability(workload);
             format!(
                 "{}, {available_tasks} of {total} free on {worker_count}{reserved_note}\
-                 {release_note}{failed_setup}",
+                 {release_note}{capability_note}{failed_setup}",
                 leader.describe_requirements(workload)
             )
         };
@@ -360,10 +361,10 @@ impl<'a> SchedulingCycle<'a> {
             && request.hosts.matches_any_host()
             && request.excluded_workers.is_empty()
             && !leader.has_dedicated_workers()
-            && leader
-                .workers
-                .values()
-                .all(|it| it.is_lost || request.allows_worker_level(it.feature_level));
+            && leader.workers.values().filter(|it| !it.is_lost).all(|it| {
+                request.allows_worker_level(it.feature_level)
+                    && leader.has_capabilities(it, request)
+            });
         let wait_reason = (is_head || quota_limit < min_tasks)
             .then(|| WaitReason { blocks_queue, ..build_wait_reason() });
         self.failed_search_count += usize::from(should_search);

@@ -23,6 +23,7 @@ impl Leader {
 
     pub(super) fn worker_can_run(&self, worker: &Worker, workload: &Workload) -> bool {
         worker.feature_level >= workload.min_worker_level()
+            && self.has_capabilities(worker, workload.resource_request())
             && self
                 .project_restriction(worker)
                 .is_none_or(|it| it.serves_project(workload.project()))
@@ -38,10 +39,16 @@ impl Leader {
     /// Returns a message suffix such as "; `w1` serves only project `a`", or an empty string if the
     /// workload may use every worker.
     pub(super) fn describe_worker_restriction(&self, workload: &Workload) -> String {
+        let capability_note = self.describe_missing_capability(workload);
+        if !capability_note.is_empty() {
+            return capability_note;
+        }
+
         let mut ineligible_workers = self
             .workers
             .iter()
-            .filter(|(_, worker)| !worker.is_lost && !self.worker_can_run(worker, workload));
+            .filter(|(_, worker)| !worker.is_lost && !self.worker_can_run(worker, workload))
+            .filter(|(_, worker)| self.has_capabilities(worker, workload.resource_request()));
         match ineligible_workers.next() {
             Some((name, worker)) if worker.feature_level < workload.min_worker_level() => {
                 format!("; `{name}` runs an earlier release, which cannot run it: upgrade it")

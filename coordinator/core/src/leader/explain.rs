@@ -137,8 +137,9 @@ impl Leader {
             (
                 WaitCause::Capacity,
                 format!(
-                    "needs {} for more replicas",
-                    self.describe_slots(endpoint, missing_replicas)
+                    "needs {} for more replicas{}",
+                    self.describe_slots(endpoint, missing_replicas),
+                    self.describe_missing_capability(endpoint)
                 ),
             )
         }

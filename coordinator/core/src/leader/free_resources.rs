@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use api::ids::{Name, Rank, TaskId};
+use api::protocol::capabilities::CapabilitySet;
 use api::protocol::tenant::{IsolationSupport, WORKER_LABEL};
 use api::queue::HostSelector;
 use api::records::Placement;
@@ -36,6 +37,7 @@ pub(super) struct FreeResources {
     restriction: Option<Arc<IsolationSupport>>,
     /// The newest version of the workload format that the worker's release understands.
     feature_level: u32,
+    missing_capabilities: CapabilitySet,
 }
 
 pub(super) type FreeResourcesByWorker = BTreeMap<Name, FreeResources>;
@@ -57,6 +59,7 @@ impl FreeResources {
             host: Arc::clone(host),
             restriction: None,
             feature_level: 0,
+            missing_capabilities: CapabilitySet::default(),
         }
     }
 
@@ -74,6 +77,7 @@ impl FreeResources {
         Self {
             restriction: self.restriction.clone(),
             feature_level: self.feature_level,
+            missing_capabilities: self.missing_capabilities,
             ..Self::from_host(self.total_slots, &self.host)
         }
     }
@@ -91,6 +95,7 @@ impl FreeResources {
         if capacity == 0
             || is_project_excluded
             || !request.allows_worker_level(self.feature_level)
+            || request.capabilities.intersects(self.missing_capabilities)
             || !request.hosts.allows(&self.host)
         {
             return 0;
@@ -285,6 +290,7 @@ impl Leader {
         FreeResources {
             restriction,
             feature_level: worker.feature_level,
+            missing_capabilities: self.missing_capabilities(worker),
             ..FreeResources::from_host(worker.slots, &worker.resources)
         }
     }

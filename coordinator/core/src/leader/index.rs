@@ -12,7 +12,8 @@ use std::sync::{Arc, OnceLock};
 
 use api::ids::{Generation, Name, TaskId};
 use api::job::{Determinism, JobSpec, RecoveryPolicy};
-use api::records::{self, Phase, Placement, ProcessMode};
+use api::protocol::events::ModelArtifact;
+use api::records::{self, JobStatus, Phase, Placement, ProcessMode};
 use api::spec::WorkloadSpec;
 use api::spec::command::CommandSpec;
 
@@ -53,6 +54,13 @@ impl From<records::Workload<WorkloadSpec>> for Workload {
 }
 
 impl Workload {
+    /// Builds the workload that `spec` would create. `model` is the model that it serves, if any.
+    pub(super) fn from_spec(spec: &WorkloadSpec, model: Option<&ModelArtifact>) -> Self {
+        let name = spec.name();
+        let status = JobStatus { model: model.cloned(), ..JobStatus::default() };
+        Self::from(records::Record::from_parts(name.clone(), name.clone(), spec.clone(), status))
+    }
+
     /// Returns a copy of the record for modification.
     pub(super) fn to_record(&self) -> records::Workload<WorkloadSpec> {
         self.0.record.clone()

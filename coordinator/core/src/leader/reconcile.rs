@@ -118,7 +118,7 @@ impl Leader {
         version
     }
 
-    fn admit_within_limits(
+    pub(super) fn admit_within_limits(
         &self,
         records: &Records,
         origin: &RecordOrigin,

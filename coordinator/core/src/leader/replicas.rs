@@ -455,8 +455,9 @@ impl Leader {
             || !outdated_replicas.iter().all(|old_replica| is_worker_suitable(old_replica))
         {
             let reason = format!(
-                "a new replica is waiting for a free slot{}",
-                free_resources::describe_request(endpoint.resource_request())
+                "a new replica is waiting for a free slot{}{}",
+                free_resources::describe_request(endpoint.resource_request()),
+                self.describe_missing_capability(endpoint)
             );
             if endpoint.status.reason != reason {
                 let wait = WaitReason { cause: WaitCause::Capacity, reason };

@@ -51,8 +51,9 @@ pub(super) struct Scheduler {
     /// Whether roles are enabled with `--strict`, which restricts the projects that a worker
     /// serves.
     is_strict: bool,
-    /// Whether a project or the roles have changed since `project_quotas` and `is_strict` were
-    /// read.
+    /// Whether roles are enabled, so that a root worker runs programs as their project's user.
+    are_roles_on: bool,
+    /// Whether a project or the roles have changed since the three fields above were read.
     are_quotas_stale: bool,
 
     /// Whether the result of the last cycle still holds.
@@ -78,6 +79,7 @@ impl Scheduler {
             starting_workloads: index.placed().map(|workload| workload.id.clone()).collect(),
             project_quotas: quotas::load_project_quotas(records),
             is_strict: team::is_strict(records),
+            are_roles_on: team::roles_enabled(records),
             ..Self::default()
         }
     }
@@ -115,8 +117,13 @@ impl Scheduler {
         if std::mem::take(&mut self.are_quotas_stale) {
             self.project_quotas = quotas::load_project_quotas(records);
             self.is_strict = team::is_strict(records);
+            self.are_roles_on = team::roles_enabled(records);
             self.request_cycle();
         }
+    }
+
+    pub(super) fn are_roles_on(&self) -> bool {
+        self.are_roles_on
     }
 
     /// Requests a cycle over the front of the queue, because a workload may be able to start now.

@@ -24,6 +24,7 @@ use std::sync::Arc;
 
 use api::ids::{Generation, Name, Step, TaskId};
 use api::price::{HostPrice, SlotRate};
+use api::protocol::capabilities::MissingCapability;
 use api::protocol::session::TaskView;
 use api::protocol::tenant::{IsolationSupport, WORKER_LABEL};
 use api::records::{Placement, WorkerView};
@@ -144,6 +145,8 @@ pub(super) struct Worker {
     /// The highest command format level that the worker's release can read.
     pub(super) feature_level: u32,
     pub(super) isolation: IsolationSupport,
+    /// What the host refused when the worker started.
+    pub(super) missing_capabilities: Vec<MissingCapability>,
     pub(super) resources: Arc<HostResources>,
     price: HostPrice,
     /// Identifies the worker process, and changes when the worker restarts.
@@ -194,6 +197,8 @@ pub(super) struct WorkerRegistry {
     unlisted_lost_workers: BTreeSet<Name>,
     roster: Roster,
     grace: GracePeriod,
+    /// Until when an autoscaler is known to be able to add workers.
+    pool_expected_until: Millis,
     lease_ms: u64,
     heartbeat_ms: u64,
 }
@@ -220,6 +225,7 @@ impl WorkerRegistry {
                 deadline: now.plus(options.grace_ms),
                 extensions: 0,
             },
+            pool_expected_until: Millis(0),
             lease_ms: options.lease_ms,
             heartbeat_ms: options.heartbeat.as_millis(),
         }

@@ -198,6 +198,7 @@ pub fn hello(worker: &str, slots: u32, tasks: Vec<TaskView>) -> WorkerHello {
             can_confine: true,
             ..Default::default()
         },
+        missing_capabilities: Vec::new(),
         uploading_tasks: Vec::new(),
         cluster_id: "cohort".into(),
         token: Secret::new(TOKEN),

@@ -24,6 +24,8 @@ use crate::output;
 use crate::processes::current_binary;
 use crate::signals::Signals;
 
+/// How long the leader counts on the pool after a round is due, which covers slow hooks and restarts.
+const ANNOUNCEMENT_MARGIN_MS: u64 = 600_000;
 /// The name and script of each hook that is embedded in the binary.
 const BUILT_IN_HOOKS: [(&str, &str); 2] = [
     ("slurm", include_str!("../../examples/capacity/slurm.sh")),
@@ -258,6 +260,11 @@ async fn reconcile_pool(
     scaler: &mut Autoscaler,
     machines: &BTreeSet<Name>,
 ) -> Result<()> {
+    // A leader of an earlier release rejects this, but never refuses work for want of a worker.
+    let valid_for = TimeSpan::millis(args.every.as_millis().saturating_add(ANNOUNCEMENT_MARGIN_MS));
+    let announcement = api::protocol::command::Command::AnnouncePool { valid_for };
+    let _ = client.execute::<()>(&announcement).await;
+
     // Read the workers before the queue, so that work scheduled in between gets no extra machine.
     let workers = client.workers().await.inspect_err(|_| scaler.record_leader_failure())?;
     let queued_work = client.queue().await?.waiting;

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 
 use api::protocol::events::ModelArtifact;
 use api::queue::Quota;
-use api::records::{JobStatus, Record};
 use api::spec::WorkloadSpec;
 use serde_json::Value;
 
@@ -88,7 +87,7 @@ impl Scheduler {
         model: Option<&ModelArtifact>,
     ) -> Result<(), Rejection> {
         let project = endpoint.project();
-        let updated_endpoint = workload_from_spec(spec, model);
+        let updated_endpoint = Workload::from_spec(spec, model);
         let quota = self.quota(project);
         let growth_per_replica = updated_endpoint.demand_per_task() - endpoint.demand_per_task();
 
@@ -133,7 +132,7 @@ impl Scheduler {
             return Ok(());
         }
 
-        let workload = workload_from_spec(spec, model);
+        let workload = Workload::from_spec(spec, model);
         let demand = workload.min_demand();
         let priority = workload.priority();
         let has_priority = workload.queue_options().is_some();
@@ -162,11 +161,4 @@ impl Scheduler {
              administrator to run `cluster project set {project} --{flag} N`"
         )))
     }
-}
-
-/// Builds the workload that `spec` would create.
-fn workload_from_spec(spec: &WorkloadSpec, model: Option<&ModelArtifact>) -> Workload {
-    let name = spec.name();
-    let status = JobStatus { model: model.cloned(), ..JobStatus::default() };
-    Workload::from(Record::from_parts(name.clone(), name.clone(), spec.clone(), status))
 }

@@ -172,6 +172,19 @@ impl WorkerRegistry {
         !self.is_past_grace(now) && self.roster.values().any(is_awaited)
     }
 
+    /// Notes that an autoscaler can add workers until `deadline`.
+    pub(in crate::leader) fn expect_pool_until(&mut self, deadline: Millis) {
+        self.pool_expected_until = self.pool_expected_until.max(deadline);
+    }
+
+    /// Returns whether other workers than the present ones may connect: those of an autoscaler's
+    /// pool, those that are gone and may return, and those that this leader has not met yet.
+    pub(in crate::leader) fn may_gain_workers(&self, now: Millis) -> bool {
+        let may_return =
+            |view: &WorkerView| self.workers.get(&view.name).is_none_or(|worker| worker.is_lost);
+        now < self.pool_expected_until || self.roster.values().any(may_return)
+    }
+
     /// Removes an absent worker from the roster, at a user's request.
     pub(in crate::leader) fn forget_worker(
         &mut self,

@@ -176,6 +176,7 @@ impl WorkerRegistry {
             has_rank_sockets: hello.has_rank_sockets,
             feature_level: hello.level,
             isolation: hello.isolation,
+            missing_capabilities: hello.missing_capabilities,
             pending_uploads: hello.uploading_tasks.into_iter().map(|task| (task, now)).collect(),
             resources: Arc::new(resources),
             price,

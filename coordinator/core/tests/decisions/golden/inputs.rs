@@ -22,7 +22,7 @@ use coordinator_core::{EligibleWorkers, LeaderInput, SessionId, TaskAttempt};
 
 use super::ScriptRunner;
 use super::args::{ScriptArgs, parse_number, parse_task_id};
-use super::specs::{command_spec, job_spec, parse_queue_options};
+use super::specs::{command_spec, job_spec, parse_missing_capabilities, parse_queue_options};
 use crate::support::{step_metrics, test_checkpoint, worker_hello};
 
 impl ScriptRunner {
@@ -98,6 +98,7 @@ impl ScriptRunner {
                 let demand = api::spec::serving::RequestLoad { waiting, running };
                 LeaderInput::Demand { source, demands: [(name(), demand)].into() }
             }
+            "pool" => LeaderInput::PoolAnnounced { valid_for_ms: parse_number(args.arg(1)) },
             "adopted" => {
                 let generation = Generation(parse_number(args.arg(2)));
                 let steps = args.positional.iter().skip(3).map(|step| parse_number(step));
@@ -294,6 +295,7 @@ impl ScriptRunner {
                 unsupported_reason: option_or("obstacle", "").replace('_', " "),
                 project: args.options.get("serves").map(|it| (*it).to_owned()),
             },
+            missing_capabilities: parse_missing_capabilities(args),
             uploading_tasks: args
                 .options
                 .get("saving")

@@ -44,6 +44,14 @@ pub(super) fn command_spec(name: &str, args: &ScriptArgs<'_>) -> CommandSpec {
         spec.environment.insert(GROUP_SIZE_VARIABLE.into(), (*size).into());
     }
 
+    spec.image = args
+        .options
+        .get("image")
+        .map(|name| serde_json::from_value(serde_json::json!({ "name": name })).expect("an image"));
+    spec.sagemaker = args.has_flag("opt-ml") || args.has_flag("processing");
+    spec.processing = args.has_flag("processing").then(Default::default);
+    spec.network_isolation = args.has_flag("isolated");
+
     let mut recovery = CommandSpec::DEFAULT_RECOVERY;
     recovery.spares = args.numeric_option("spares").unwrap_or_default() as u32;
     if let Some(time) = args.options.get("hang_min") {
@@ -68,6 +76,19 @@ pub(super) fn parse_queue_options(args: &ScriptArgs<'_>) -> api::queue::QueueOpt
         host_labels: text("zone").map(|zone| ("zone".into(), zone)).into_iter().collect(),
         gpu_kind: text("kind"),
     }
+}
+
+/// Parses `lacks=mounts,fuse`.
+pub(super) fn parse_missing_capabilities(
+    args: &ScriptArgs<'_>,
+) -> Vec<api::protocol::capabilities::MissingCapability> {
+    let parse = |name: &str| {
+        let missing = serde_json::json!({
+            "capability": name, "error": "EPERM", "remedy": format!("allow {name}"),
+        });
+        serde_json::from_value(missing).expect("a capability")
+    };
+    args.options.get("lacks").into_iter().flat_map(|names| names.split(',')).map(parse).collect()
 }
 
 fn parse_rules(args: &ScriptArgs<'_>) -> api::rules::Rules {

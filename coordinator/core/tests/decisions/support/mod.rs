@@ -317,6 +317,7 @@ pub fn worker_hello(name: &str, slots: u32) -> WorkerHello {
             can_confine: true,
             ..Default::default()
         },
+        missing_capabilities: Vec::new(),
         uploading_tasks: Vec::new(),
         cluster_id: "cohort".into(),
         token: Secret::new(""),
