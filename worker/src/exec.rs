@@ -15,6 +15,8 @@ mod growth;
 mod image;
 mod model;
 mod module;
+mod mount_access;
+mod mount_helper;
 mod mpi;
 pub(crate) mod namespace;
 mod network;
@@ -52,6 +54,7 @@ use store::{ChannelError, Store, StoreError, TrackingIdentity, read_packages};
 
 pub(crate) use cache::HostCache;
 pub(crate) use cache::cleaner::CacheCleaner;
+pub(crate) use channels::create_fuse_mount;
 pub use channels::serve_channels;
 pub(crate) use confinement::{ClientConfig, Confinement};
 pub(crate) use container::Container;
@@ -61,7 +64,7 @@ pub(crate) use module::BuiltinModule;
 pub(crate) use mpi::MpiGroup;
 pub use mpi::is_mpi;
 pub use mpi::start_on_host;
-pub(crate) use network::IsolatedNetwork;
+pub(crate) use network::{IsolatedNetwork, TUN_DEVICE};
 pub(crate) use notebook::NotebookRunner;
 pub(crate) use opt_ml::{OPT_ML, OptMlSpec};
 pub(crate) use python::{
@@ -177,9 +180,7 @@ pub enum ExecError {
     )]
     Working(io::Error),
     /// The host cannot build images.
-    #[error(
-        "cannot build an image on this host: {0}; allow user namespaces there, or choose another host with --host-label"
-    )]
+    #[error("cannot build an image on this host: {0}")]
     Build(io::Error),
     /// Network isolation cannot be set up.
     #[error("network isolation: {0}")]
@@ -295,6 +296,10 @@ impl ExecSteps for ExecPlan {
             return confinement.exec_second_stage(self, inputs).map_err(ExecError::Confinement);
         }
 
+        if let Some(access) = self.mount_access {
+            mount_access::adopt(access).map_err(|error| ExecError::Confinement(error.into()))?;
+        }
+
         if let Some((model, folder)) = self.model.as_ref().zip(inputs.model.as_mut()) {
             *folder = model.convert_if_needed(folder)?;
         }
@@ -322,6 +327,7 @@ impl ExecSteps for ExecPlan {
             .and_then(ReplicaSettings::bind_host_listener)
             .transpose()
             .map_err(ExecError::Network)?;
+        mount_helper::activate();
         let (program, mut command) = self.prepare_command(&inputs)?;
         let error = match &self.replica {
             Some(replica) => replica.run(command, host_listener),
@@ -562,6 +568,7 @@ impl ExecSteps for ExecPlan {
             let _ = file.write_all(&serde_json::to_vec(&SetupReport { image, packages })?);
         }
 
+        mount_helper::finish();
         offer_view();
         if let Some(working_folder) = &self.working_overlay {
             environment.insert(PRIVATE_DIR_VARIABLE.into(), working_folder.run_dir().into());

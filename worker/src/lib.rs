@@ -45,6 +45,7 @@ pub use exec::{
     DownloadReport, ExecError, Executor, PythonSupport, check_python_support, download_packages,
     is_mpi, read_requirement_files, serve_channels, start_on_host,
 };
+pub use host::capabilities::{print_missing_capabilities, probe_capabilities};
 pub use host::health::{GpuTestError, SelfTestError, test_first_gpu};
 pub use host::heap::keep_heap_small;
 pub use host::locked_memory::LockedMemory;

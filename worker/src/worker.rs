@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::config::ClusterConfig;
+use api::protocol::capabilities::MissingCapability;
 use api::protocol::data_plane::DataPlane;
 use api::protocol::members::AddressBook;
 use api::protocol::session::{Assignment, CoordinatorMessage, LeaveScope, WorkerHello};
@@ -27,6 +28,7 @@ use tracing::{error, info, warn};
 use crate::credentials::WorkerCredentials;
 use crate::error::WorkerError;
 use crate::exec::CacheCleaner;
+use crate::host::capabilities;
 use crate::host::cgroup::ControlGroups;
 use crate::host::diagnostics::HostInspector;
 use crate::host::folder::WorkerFolder;
@@ -164,7 +166,14 @@ impl Worker {
 
         crate::host::cgroup::claim_container_cgroup();
         let fences = ProjectFences::new(&config.worker, Arc::clone(&folders));
-        let inspector = HostInspector::new(&options, store, fences.isolation.clone());
+        let control_groups = open_control_groups(&folder).await?;
+        let missing_capabilities = capabilities::probe_worker(&control_groups).await;
+        let inspector = HostInspector::new(
+            &options,
+            store,
+            fences.isolation.clone(),
+            missing_capabilities.clone(),
+        );
         let ledger = Arc::new(Ledger::new());
         queue_leftover_uploads(&folders, &ledger);
 
@@ -191,6 +200,7 @@ impl Worker {
             &options,
             resources.clone(),
             fences.isolation.clone(),
+            missing_capabilities.unwrap_or_default(),
             Arc::clone(&snapshots),
         )?;
         let (tested_by_health_checks, tested_on_first_use) = match options.is_temporary {
@@ -206,7 +216,6 @@ impl Worker {
             WorkerMetrics { name, slots, resources: resources.clone(), ledger: ledger.clone() };
         let _metrics_server = metrics.expose(config, &options.token).await?;
 
-        let control_groups = open_control_groups(&folder).await?;
         let fork_servers = Arc::default();
         let context = Arc::new(WorkerContext {
             version: options.version.clone(),
@@ -331,6 +340,7 @@ fn session_options(
     options: &WorkerOptions,
     resources: HostResources,
     isolation: IsolationSupport,
+    missing_capabilities: Vec<MissingCapability>,
     snapshots: Arc<Snapshots>,
 ) -> Result<SessionOptions, WorkerError> {
     let incarnation = random_u64().map_err(|error| WorkerError::Bug(error.to_string()))?;
@@ -351,6 +361,7 @@ fn session_options(
         level: api::spec::command::CommandSpec::LEVEL,
         snapshot_address: snapshots.address,
         isolation,
+        missing_capabilities,
         uploading_tasks: Vec::new(),
         incarnation,
         version: env!("CARGO_PKG_VERSION").to_owned(),

@@ -84,6 +84,10 @@ fn main() -> ExitCode {
             let result = worker::serve_channels().inspect_err(|error| eprintln!("error: {error}"));
             return result.map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS);
         }
+        Command::ProbeHost => {
+            let result = worker::print_missing_capabilities();
+            return result.map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS);
+        }
         Command::LeaderTask => {
             let result = worker::offload::serve(task_handlers::run_heavy_task);
             let result = result.inspect_err(|error| eprintln!("error: {error}"));

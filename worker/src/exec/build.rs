@@ -5,12 +5,21 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 
+use api::protocol::capabilities::Capability;
+use nix::errno::Errno;
+use nix::unistd::geteuid;
+
 use super::{namespace, seccomp};
+use crate::host::capabilities::remedy;
 
 /// Makes this process root in its own user namespace, which grants no extra permissions on the
 /// host.
 pub(super) fn enter() -> io::Result<()> {
-    namespace::enter(Some((0, 0)))?;
+    let check_root = |()| if geteuid().is_root() { Ok(()) } else { Err(Errno::EPERM) };
+    namespace::enter(Some((0, 0))).and_then(check_root).map_err(|error| {
+        io::Error::other(format!("{error}; {}", remedy(Capability::UserNamespaces)))
+    })?;
+
     seccomp::ignore_user_changes()
 }
 

@@ -24,7 +24,8 @@ use nix::fcntl::{FcntlArg, FdFlag, fcntl};
 use nix::unistd::{getgid, getuid};
 use store::{ChannelListing, ChannelRequest, MOUNTS_FOLDER, scratch_dir};
 
-use self::file_system::{FileOwner, create_mount};
+use self::file_system::FileOwner;
+pub(crate) use self::file_system::create_fuse_mount;
 pub(super) use self::order::{FileOrder, FileShard};
 pub(super) use self::pipe::{PipeSource, start_pipe_writer};
 use self::server::StreamRequest;
@@ -157,7 +158,7 @@ impl ChannelFetcher<'_> {
         let folder =
             mounts_folder.join(inputs.streams.len().to_string()).join(listing.mount_path());
 
-        let device = match create_mount(&mounts_folder, &folder) {
+        let device = match create_fuse_mount(&mounts_folder, &folder) {
             Ok(device) => Some(device),
             Err(_) if self.mode == InputMode::Pipes => None,
             Err(error) => {

@@ -16,7 +16,7 @@ use std::process::Command;
 
 use api::Address;
 use api::config::{StoreSection, TlsSection};
-use api::exec::StreamingSettings;
+use api::exec::{MountAccess, StreamingSettings};
 use api::protocol::environment::SCRATCH_VARIABLE;
 use api::protocol::tenant::AccessScope;
 use python::sdk_settings;
@@ -25,7 +25,7 @@ use serde_json::json;
 use store::StoreError;
 
 use super::driver::DEVICE_VARIABLES;
-use super::{ExecPlan, FetchedInputs};
+use super::{ExecPlan, FetchedInputs, mount_access};
 use crate::tasks::process::stdin_from_bytes;
 use crate::tenant::jail::Jail;
 use crate::tenant::paths::is_stored_data;
@@ -95,9 +95,10 @@ impl Confinement {
         }
 
         let mut folder = self.folder.clone();
+        let mut mount_access = None;
         match &self.jail {
             Some(jail) => {
-                self.become_user(jail, plan, &fetched_inputs)?;
+                mount_access = self.become_user(jail, plan, &fetched_inputs)?;
                 let name = &jail.user.name;
                 command.env("HOME", jail.home()).env("USER", name).env("LOGNAME", name);
                 folder.get_or_insert_with(|| jail.home());
@@ -128,6 +129,7 @@ impl Confinement {
             selections: BTreeMap::new(),
             streaming: StreamingSettings { server: None, ..plan.streaming.clone() },
             fetched_inputs: Some(fetched_inputs),
+            mount_access,
             ..plan.clone()
         };
         let error =
@@ -135,12 +137,13 @@ impl Confinement {
         Err(io::Error::other(format!("`{}`: {error}", self.cluster_binary.display())))
     }
 
+    /// Enters the jail and gives up root. Returns the means by which the user can still mount.
     fn become_user(
         &self,
         jail: &Jail,
         plan: &ExecPlan,
         fetched_inputs: &FetchedInputs,
-    ) -> io::Result<()> {
+    ) -> io::Result<Option<MountAccess>> {
         // Expose only data that the worker provides. Any other path was named by the user, who must
         // be able to open it.
         let is_worker_provided = |name: &String, path: &Path| {
@@ -172,7 +175,9 @@ impl Confinement {
             }
         }
 
-        jail.user.switch_process_to()
+        let access = mount_access::prepare(plan, fetched_inputs, &jail.user)?;
+        jail.user.switch_process_to()?;
+        Ok(access)
     }
 }
 

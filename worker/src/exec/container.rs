@@ -12,11 +12,11 @@ use std::ffi::OsString;
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
+use api::protocol::capabilities::Capability;
 use api::random::random_hex;
 use nix::errno::Errno;
-use nix::mount::{MntFlags, MsFlags, mount, umount2};
-use nix::unistd::pivot_root;
 use serde::{Deserialize, Serialize};
 
 pub(crate) use self::deletion::force_remove_dir;
@@ -25,7 +25,8 @@ use super::image::Image;
 use super::namespace::{self, bind_mount, to_errno};
 use super::start::{CODE_DIR, StartMode, copy_over, find_program};
 use super::user::ImageUser;
-use super::{ExecError, file_error};
+use super::{ExecError, file_error, mount_helper, subprocess};
+use crate::host::capabilities::remedy;
 use crate::host::network::NCCL_CUMEM_HOST_ENABLE;
 use crate::host::overlay_disk::explain_unsupported;
 
@@ -96,18 +97,22 @@ impl Container {
         let mounts = mounts.filter_map(|(from, to)| Some((from.canonicalize().ok()?, to)));
         let mounts: Vec<_> = mounts.filter(|(_, to)| to.parent().is_some()).collect();
 
-        self.mount_root(&image.files, user.ids, &mounts).map_err(|(step, error)| {
-            if let Some(problem) = explain_unsupported(&self.overlay_folder) {
-                return image_error(format!("cannot {step}: {problem}"));
-            }
-            let hint = match error {
-                Errno::EPERM | Errno::EACCES | Errno::ENOSPC => {
-                    "; allow user namespaces on this host"
-                }
-                _ => "",
-            };
-            image_error(format!("cannot {step}: {error}{hint}"))
+        namespace::enter(Some(user.ids)).map_err(|error| {
+            let remedy = remedy(Capability::Mounts);
+            image_error(format!("cannot create a mount namespace: {error}; {remedy}"))
         })?;
+        let (uid, _) = namespace::current_ids();
+        if uid != user.ids.0 {
+            eprintln!(
+                "cluster: this host has no user namespaces, so the program runs as user {uid} \
+                 instead of the image's user {}",
+                user.ids.0
+            );
+        }
+
+        let root = self.create_root(&image.files).map_err(image_error)?;
+        self.mount_root(&root, &mounts)
+            .map_err(|(step, error)| image_error(format!("cannot {step}: {error}")))?;
 
         if mounts_current_dir {
             std::env::set_current_dir(&current_dir).map_err(file_error(&current_dir))?;
@@ -159,25 +164,35 @@ impl Container {
         })
     }
 
-    /// Mounts the image as the new root. `user` is the uid and gid that the program sees, and
-    /// `mounts` maps host paths to paths in the image. On failure, returns the failed step and its
-    /// error.
+    /// Returns a folder with a writable view of the image's files.
+    fn create_root(&self, files: &Path) -> Result<PathBuf, String> {
+        let root = self.overlay_folder.join("root");
+        fs::create_dir_all(&root).map_err(|error| format!("cannot create its folders: {error}"))?;
+
+        if mount_helper::active().is_some() {
+            eprintln!("cluster: this host has no user namespaces, so the image is copied");
+            copy_image(files, &root).map_err(|error| format!("cannot copy it: {error}"))?;
+        } else {
+            namespace::overlay(files, &self.overlay_folder, &root).map_err(|error| {
+                let problem = explain_unsupported(&self.overlay_folder)
+                    .unwrap_or_else(|| format!("{error}; {}", remedy(Capability::Overlays)));
+                format!("cannot mount an overlay: {problem}")
+            })?;
+        }
+        Ok(root)
+    }
+
+    /// Makes `root` the root folder. `mounts` maps host paths to paths in the image. On failure,
+    /// returns the failed step and its error.
     fn mount_root(
         &self,
-        files: &Path,
-        user: (u32, u32),
+        root: &Path,
         mounts: &[(PathBuf, PathBuf)],
     ) -> Result<(), (String, Errno)> {
         let in_step = |step: &str| {
             let step = step.to_owned();
             move |error| (step, error)
         };
-
-        namespace::enter(Some(user)).map_err(in_step("create a mount namespace"))?;
-        let root = self.overlay_folder.join("root");
-        fs::create_dir_all(&root).map_err(to_errno).map_err(in_step("create its folders"))?;
-        namespace::overlay(files, &self.overlay_folder, &root)
-            .map_err(in_step("mount an overlay"))?;
 
         // The old root gets a random name during setup, so that an image cannot contain symlinks
         // into it.
@@ -186,14 +201,14 @@ impl Container {
         fs::create_dir(root.join(&name))
             .map_err(to_errno)
             .map_err(in_step("create its folders"))?;
-        pivot_root(&root, &root.join(&name)).map_err(in_step("change the root folder"))?;
+        namespace::change_root(root, &name).map_err(in_step("change the root folder"))?;
         std::env::set_current_dir("/").map_err(to_errno).map_err(in_step("change the folder"))?;
 
         if self.is_read_only {
             let tmp_dir = Path::new("/tmp");
-            let result = fs::create_dir_all(tmp_dir).map_err(to_errno).and_then(|()| {
-                mount(Some("tmpfs"), tmp_dir, Some("tmpfs"), MsFlags::empty(), Some("mode=1777"))
-            });
+            let result = fs::create_dir_all(tmp_dir)
+                .map_err(to_errno)
+                .and_then(|()| namespace::mount_tmpfs(tmp_dir, 0o1777));
             result.map_err(in_step("mount `/tmp`"))?;
         }
 
@@ -205,11 +220,24 @@ impl Container {
             result.map_err(in_step(&format!("mount `{}`", to.display())))?;
         }
 
-        umount2(old_root, MntFlags::MNT_DETACH).map_err(in_step("hide the host's files"))?;
+        namespace::hide_old_root(old_root).map_err(in_step("hide the host's files"))?;
         // The old root's mount point is empty now.
         let _ = fs::remove_dir(old_root);
         Ok(())
     }
+}
+
+/// Copies an image's files with their times and hard links. On XFS and Btrfs, the copy shares their
+/// blocks.
+fn copy_image(files: &Path, root: &Path) -> Result<(), String> {
+    // Some images have files, such as `/etc/shadow`, that not even their owner may read.
+    let mut chmod = Command::new("chmod");
+    chmod.args(["-R", "u+r"]).arg(files);
+    subprocess::run(chmod)?;
+
+    let mut copy = Command::new("cp");
+    copy.args(["-aT", "--reflink=auto"]).arg(files).arg(root);
+    subprocess::run(copy)
 }
 
 /// Creates a file or folder to mount on, replacing anything of the wrong type in the image.

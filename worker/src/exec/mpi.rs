@@ -24,6 +24,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use api::Secret;
+use api::protocol::capabilities::Capability;
 use api::random::random_hex;
 use nix::fcntl::{FcntlArg, FdFlag, fcntl};
 use nix::sched::{CloneFlags, unshare};
@@ -126,7 +127,8 @@ impl MpiGroup {
             // With one instance per machine, IP addresses already distinguish the hosts.
             Err(_) if hosts.len() == self.peers.len() => Ok(false),
             Err(error) => Err(io::Error::other(format!(
-                "instances on one host need their own host names ({error}); allow user namespaces on this host"
+                "instances on one host need their own host names ({error}); {}",
+                crate::host::capabilities::remedy(Capability::UserNamespaces)
             ))),
         }
     }

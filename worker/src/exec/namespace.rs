@@ -18,38 +18,56 @@ use nix::sched::{CloneFlags, setns, unshare};
 use nix::sys::stat::{Mode, SFlag, mknod};
 use nix::sys::statvfs::{FsFlags, statvfs};
 use nix::sys::wait::{WaitStatus, waitpid};
-use nix::unistd::{ForkResult, fork, getgid, getuid};
+use nix::unistd::{ForkResult, fork, getgid, getuid, pivot_root};
 
-use super::warm;
+use super::mount_helper::{self, MountRequest};
+use super::{mount_access, warm};
 
 /// Moves this process into its own mount namespace, at most once. If the host does not allow that,
 /// the process is left unchanged.
 pub(crate) fn ensure_entered() -> Result<(), Errno> {
     static ENTERED: OnceLock<Result<(), Errno>> = OnceLock::new();
 
-    // Try in a child first. Some hosts, such as Ubuntu 24.04, grant a user namespace but no
-    // permissions in it, which would leave this process as `nobody` permanently.
+    if mount_helper::active().is_some() {
+        return Ok(());
+    }
     *ENTERED.get_or_init(|| {
-        // SAFETY: `cluster exec` has no other threads that could hold a lock, and the child ends without returning.
-        match unsafe { fork() }? {
-            ForkResult::Child => {
-                let code = enter(None).map_or_else(|error| error as i32, |()| 0);
-                // SAFETY: `_exit` only terminates the process.
-                unsafe { libc::_exit(code) }
-            }
-            ForkResult::Parent { child } => match waitpid(child, None)? {
-                WaitStatus::Exited(_, 0) => enter(None),
-                WaitStatus::Exited(_, code) => Err(Errno::from_raw(code)),
-                _ => Err(Errno::EPERM),
-            },
+        // Try in a child first. Some hosts, such as Ubuntu 24.04, grant a user namespace but no
+        // permissions in it, which would leave this process as `nobody` permanently. A prepared
+        // namespace has been tried already.
+        if mount_access::user_namespace().is_none() {
+            try_in_child(|| enter(None))?;
         }
+        enter(None)
     })
 }
 
+/// Returns the result of `attempt` in a child, which leaves this process unchanged.
+pub(crate) fn try_in_child(attempt: fn() -> Result<(), Errno>) -> Result<(), Errno> {
+    // SAFETY: the callers have no other threads that could hold a lock, and the child ends without returning.
+    match unsafe { fork() }? {
+        ForkResult::Child => {
+            let code = attempt().map_or_else(|error| error as i32, |()| 0);
+            // SAFETY: `_exit` only terminates the process.
+            unsafe { libc::_exit(code) }
+        }
+        ForkResult::Parent { child } => match waitpid(child, None)? {
+            WaitStatus::Exited(_, 0) => Ok(()),
+            WaitStatus::Exited(_, code) => Err(Errno::from_raw(code)),
+            _ => Err(Errno::EPERM),
+        },
+    }
+}
+
 /// Moves this process into its own mount namespace. An unprivileged user also needs a user
-/// namespace for that. `mapped_ids` is the uid and gid that the program sees as its own.
+/// namespace for that. `mapped_ids` is the uid and gid that the program sees as its own. A process
+/// that can mount but gets no user namespace keeps its IDs.
 pub(super) fn enter(mapped_ids: Option<(u32, u32)>) -> Result<(), Errno> {
-    let current_ids = || (getuid().as_raw(), getgid().as_raw());
+    // The helper mounts in the jail's namespace, which is this process's own.
+    if mount_helper::active().is_some() {
+        return Ok(());
+    }
+
     let (mapped_user, mapped_group) = mapped_ids.unwrap_or_else(current_ids);
 
     // If this fails, the process is unchanged, and at worst starts cold.
@@ -65,15 +83,51 @@ pub(super) fn enter(mapped_ids: Option<(u32, u32)>) -> Result<(), Errno> {
         };
 
     if needs_user_namespace {
-        unshare(CloneFlags::CLONE_NEWUSER | CloneFlags::CLONE_NEWNS)?;
-        let write = |name: &str, text: String| {
-            fs::write(format!("/proc/self/{name}"), text).map_err(to_errno)
-        };
-        write("setgroups", "deny".into())?;
-        write("uid_map", format!("{mapped_user} {user} 1"))?;
-        write("gid_map", format!("{mapped_group} {group} 1"))?;
+        match enter_new_user_namespace() {
+            Ok(()) => {
+                let write = |name: &str, text: String| {
+                    fs::write(format!("/proc/self/{name}"), text).map_err(to_errno)
+                };
+                write("setgroups", "deny".into())?;
+                write("uid_map", format!("{mapped_user} {user} 1"))?;
+                write("gid_map", format!("{mapped_group} {group} 1"))?;
+                unshare(CloneFlags::CLONE_NEWNS)?;
+            }
+            Err(error) => unshare(CloneFlags::CLONE_NEWNS).map_err(|_| error)?,
+        }
     }
 
+    stop_propagation_to_host()
+}
+
+/// Returns this process's uid and gid.
+pub(super) fn current_ids() -> (u32, u32) {
+    (getuid().as_raw(), getgid().as_raw())
+}
+
+/// Enters the user namespace that a root worker has prepared, or else creates one. The kernel lets
+/// a process enter the prepared one only from the outside, and so only once.
+fn enter_new_user_namespace() -> Result<(), Errno> {
+    let prepared = mount_access::user_namespace();
+    if prepared.is_some_and(|namespace| setns(namespace, CloneFlags::CLONE_NEWUSER).is_ok()) {
+        return Ok(());
+    }
+    unshare(CloneFlags::CLONE_NEWUSER)
+}
+
+/// Enters a new user namespace without ID maps, and checks that it allows mounts.
+pub(crate) fn enter_unmapped_user_namespace() -> Result<(), Errno> {
+    unshare(CloneFlags::CLONE_NEWUSER | CloneFlags::CLONE_NEWNS)?;
+    stop_propagation_to_host()
+}
+
+/// Moves this process into its own network namespace, inside a user namespace if necessary.
+pub(crate) fn enter_network() -> Result<(), Errno> {
+    let unshare_network = || unshare(CloneFlags::CLONE_NEWNET);
+    unshare_network().or_else(|_| enter(None).and_then(|()| unshare_network()))
+}
+
+fn stop_propagation_to_host() -> Result<(), Errno> {
     let no_value = None::<&str>;
     // With `MS_SLAVE`, later host mounts, such as automounted folders, still appear here.
     mount(no_value, "/", no_value, MsFlags::MS_REC | MsFlags::MS_SLAVE, no_value)
@@ -81,8 +135,40 @@ pub(super) fn enter(mapped_ids: Option<(u32, u32)>) -> Result<(), Errno> {
 
 /// Mounts a file or folder at a second path.
 pub(crate) fn bind_mount(from: &Path, to: &Path) -> Result<(), Errno> {
+    if let Some(helper) = mount_helper::active() {
+        return helper.request(&MountRequest::Bind, &[from, to]);
+    }
+
     let no_value = None::<&str>;
     mount(Some(from), to, no_value, MsFlags::MS_BIND | MsFlags::MS_REC, no_value)
+}
+
+/// Covers a folder with an empty file system in memory, whose top folder has the permissions `mode`.
+pub(crate) fn mount_tmpfs(folder: &Path, mode: u32) -> Result<(), Errno> {
+    if let Some(helper) = mount_helper::active() {
+        return helper.request(&MountRequest::Tmpfs { mode }, &[folder]);
+    }
+
+    let options = format!("mode={mode:o}");
+    mount(Some("tmpfs"), folder, Some("tmpfs"), MsFlags::empty(), Some(options.as_str()))
+}
+
+/// Makes `root` the root folder, and puts the old root at its subfolder `old_root`.
+pub(crate) fn change_root(root: &Path, old_root: &str) -> Result<(), Errno> {
+    match mount_helper::active() {
+        Some(helper) => {
+            helper.request(&MountRequest::ChangeRoot { old_root: old_root.to_owned() }, &[root])
+        }
+        None => pivot_root(root, &root.join(old_root)),
+    }
+}
+
+/// Hides the old root after [`change_root`].
+pub(super) fn hide_old_root(old_root: &Path) -> Result<(), Errno> {
+    match mount_helper::active() {
+        Some(_) => mount_tmpfs(old_root, 0o555),
+        None => umount2(old_root, MntFlags::MNT_DETACH),
+    }
 }
 
 /// Mounts a writable view of `lower` at `to`, leaving `lower` unchanged. Writes go to
@@ -225,6 +311,14 @@ fn remount(path: &Path, access: MsFlags) -> Result<(), Errno> {
         bind_mount(path, path)?;
     }
 
+    match mount_helper::active().filter(|_| access == MsFlags::MS_RDONLY) {
+        Some(helper) => helper.request(&MountRequest::ReadOnly, &[path]),
+        None => set_access(path, access),
+    }
+}
+
+/// Makes a mount point read-only or writable.
+pub(super) fn set_access(path: &Path, access: MsFlags) -> Result<(), Errno> {
     // In a user namespace, a remount must preserve the file system's restrictions.
     let current_flags = statvfs(path)?.flags();
     let flag_pairs = [

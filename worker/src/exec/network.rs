@@ -18,9 +18,9 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::time::Duration;
 
+use api::protocol::capabilities::Capability;
 use nix::errno::Errno;
 use nix::mount::{MsFlags, mount};
-use nix::sched::{CloneFlags, unshare};
 use nix::sys::prctl::{set_dumpable, set_pdeathsig};
 use nix::sys::signal::{SigSet, SigmaskHow, Signal, raise};
 use nix::sys::socket::{setsockopt, sockopt};
@@ -30,8 +30,9 @@ use nix::unistd::{ForkResult, Pid, fork};
 use serde::{Deserialize, Serialize};
 
 use super::namespace;
+use crate::host::capabilities::remedy;
 
-const TUN_DEVICE: &str = "/dev/net/tun";
+pub(crate) const TUN_DEVICE: &str = "/dev/net/tun";
 /// SageMaker instances use the same interface name.
 const INTERFACE: &str = "eth0";
 /// Rank 0's address. It exists only inside the namespace, so it cannot collide with a host address.
@@ -130,14 +131,10 @@ impl IsolatedNetwork {
         });
         let host_socket = host_socket.transpose()?;
 
-        let unshare_network = || unshare(CloneFlags::CLONE_NEWNET);
-        unshare_network()
-            .or_else(|_| namespace::enter(None).and_then(|()| unshare_network()))
-            .map_err(|error| {
-                io::Error::other(format!(
-                    "cannot create a network namespace: {error}; allow user namespaces on this host"
-                ))
-            })?;
+        namespace::enter_network().map_err(|error| {
+            let remedy = remedy(Capability::NetworkNamespaces);
+            io::Error::other(format!("cannot create a network namespace: {error}; {remedy}"))
+        })?;
 
         // Helper processes, such as the packet forwarder, keep sockets on the host's network.
         // Making them non-dumpable stops the program from taking those sockets.

@@ -21,6 +21,7 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use api::exec::FetchedInputs;
+use api::protocol::capabilities::Capability;
 use api::spec::command::ProcessingPaths;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -29,7 +30,10 @@ use self::data::DataChannel;
 use self::mounts::OverlayMount;
 use super::channels::{FileOrder, FileShard, PipeSource, start_pipe_writer};
 use super::namespace::{self, bind_mount};
-use super::{ExecError, MODEL_CHANNEL, VIRTUAL_ENV_VARIABLE, file_error, variable_suffix};
+use super::{
+    ExecError, MODEL_CHANNEL, VIRTUAL_ENV_VARIABLE, file_error, mount_helper, variable_suffix,
+};
+use crate::host::capabilities::remedy;
 
 pub(crate) const OPT_ML: &str = "/opt/ml";
 const CODE_DIR: &str = "code";
@@ -272,8 +276,9 @@ impl PreparedOptMl<'_> {
             passthrough_paths.extend(spec.passthrough_dirs.iter().cloned());
 
             let changes_dir = spec.changes_dir.join(SCRATCH_DIR);
-            let needs_root =
-                spec.processing.is_some() && root::must_start_in_root(argv, &spec.folder);
+            let needs_root = spec.processing.is_some()
+                && mount_helper::active().is_none()
+                && root::must_start_in_root(argv, &spec.folder);
             let can_mount = namespace_result.is_ok();
             starts_in_root = scratch::isolate_host_folders(
                 &changes_dir,
@@ -286,6 +291,10 @@ impl PreparedOptMl<'_> {
             .map_err(file_error(&changes_dir))?;
         }
 
+        let advice = match namespace_result {
+            Ok(()) => String::new(),
+            Err(_) => format!("; {}", remedy(Capability::Mounts)),
+        };
         let mount_result =
             namespace_result.and_then(|()| mounts::mount_opt_ml(&spec.folder, is_in_container));
         let mount_result = mount_result
@@ -294,12 +303,13 @@ impl PreparedOptMl<'_> {
             Ok(()) => Path::new(OPT_ML),
             // Without `/opt/ml`, the job's output would be lost.
             Err(error) if spec.processing.is_some() || is_in_container => {
-                return Err(file_error(Path::new(OPT_ML))(error.into()));
+                let error = io::Error::other(format!("{error}{advice}"));
+                return Err(file_error(Path::new(OPT_ML))(error));
             }
             Err(error) => {
                 let fallback_dir = spec.folder.display();
                 eprintln!(
-                    "cluster: this host does not allow a private {OPT_ML} ({error}); using {fallback_dir}"
+                    "cluster: this host does not allow a private {OPT_ML} ({error}{advice}); using {fallback_dir}"
                 );
                 &spec.folder
             }

@@ -143,21 +143,10 @@ impl SyscallListener {
     }
 
     fn install(mut filter: Vec<sock_filter>) -> io::Result<Self> {
-        let program = libc::sock_fprog { len: filter.len() as u16, filter: filter.as_mut_ptr() };
-        let install = |extra_flags: libc::c_ulong| {
-            let flags = libc::SECCOMP_FILTER_FLAG_NEW_LISTENER
-                | libc::SECCOMP_FILTER_FLAG_SPEC_ALLOW
-                | extra_flags;
-            let operation = c_long::from(libc::SECCOMP_SET_MODE_FILTER);
-            // SAFETY: `program` describes `filter`, and the kernel copies both. The result is a new descriptor.
-            unsafe {
-                into_owned_fd(libc::syscall(
-                    libc::SYS_seccomp,
-                    operation,
-                    flags,
-                    &raw const program,
-                ))
-            }
+        let mut install = |extra_flags: libc::c_ulong| {
+            let flags = libc::SECCOMP_FILTER_FLAG_NEW_LISTENER | extra_flags;
+            // SAFETY: with this flag, the result is a new descriptor.
+            unsafe { into_owned_fd(install_filter(&mut filter, flags)) }
         };
 
         // This flag (Linux 5.19) keeps signals from interrupting a call that is being handled.
@@ -297,6 +286,15 @@ pub(super) fn kill_on_parent_exit(command: &mut Command) {
     unsafe { command.pre_exec(|| Ok(set_pdeathsig(Signal::SIGKILL)?)) };
 }
 
+/// Applies a filter to this thread and its future children, and returns the system call's result.
+fn install_filter(filter: &mut [sock_filter], flags: libc::c_ulong) -> c_long {
+    let program = libc::sock_fprog { len: filter.len() as u16, filter: filter.as_mut_ptr() };
+    let operation = c_long::from(libc::SECCOMP_SET_MODE_FILTER);
+    let flags = flags | libc::SECCOMP_FILTER_FLAG_SPEC_ALLOW;
+    // SAFETY: `program` describes `filter`, and the kernel copies both.
+    unsafe { libc::syscall(libc::SYS_seccomp, operation, flags, &raw const program) }
+}
+
 fn bpf_instruction(code: u32, k: u32, jt: u8, jf: u8) -> sock_filter {
     sock_filter { code: code as u16, jt, jf, k }
 }
@@ -371,7 +369,12 @@ fn user_change_rules() -> Vec<sock_filter> {
 /// Turns user and owner changes into successful no-ops, if root is the only user in this namespace.
 pub(super) fn ignore_user_changes() -> io::Result<()> {
     let rules = user_change_rules();
-    if rules.is_empty() { Ok(()) } else { SyscallListener::install(build_filter(rules)).map(drop) }
+    if !rules.is_empty() {
+        // These rules need no listener. A process can have only one, which WSL 2 takes for its
+        // mirrored networking.
+        Errno::result(install_filter(&mut build_filter(rules), 0))?;
+    }
+    Ok(())
 }
 
 /// Reads a field from a thread's `/proc/*/status`.

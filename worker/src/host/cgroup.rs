@@ -35,7 +35,7 @@ pub(crate) use self::container::claim_container_cgroup;
 use self::current::{Cgroup, Controller, CurrentCgroup, WORKER_LEAF_GROUP};
 pub(crate) use self::current::{available_memory, memory_limit};
 pub(crate) use self::project::{ProjectGroup, max_processes};
-pub(crate) use self::remedy::remedy;
+pub(crate) use self::remedy::{Launcher, remedy};
 use crate::tasks::strays::process_group_members;
 
 /// The period over which the kernel accounts CPU time, in microseconds. The value is the kernel's
@@ -87,6 +87,22 @@ impl ControlGroups {
         }
 
         Self { prefix, parents: OnceLock::new() }
+    }
+
+    /// Creates and removes a group for memory and one for CPU time. It enables no controller,
+    /// because that moves the worker, which only a task with limits should cause.
+    pub(crate) fn check_support(&self) -> io::Result<()> {
+        for controller in [Controller::Memory, Controller::Cpu] {
+            let current = CurrentCgroup::find(Path::new("/"), controller);
+            let Some(parent) = current.and_then(CurrentCgroup::into_delegated) else {
+                let name = controller.name();
+                return Err(io::Error::other(format!("the controller `{name}` is not delegated")));
+            };
+
+            let probe = parent.folder.join(format!("{}probe", self.prefix));
+            fs::create_dir(&probe).and_then(|()| fs::remove_dir(&probe))?;
+        }
+        Ok(())
     }
 
     /// Returns an instance that cannot create groups.

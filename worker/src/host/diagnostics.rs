@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use api::config::ClusterConfig;
 use api::diagnosis::host::{HostFacts, STORE_TEST_TIMEOUT};
+use api::protocol::capabilities::MissingCapability;
 use api::protocol::session::WorkerMessage;
 use api::protocol::tenant::IsolationSupport;
 use store::{Store, StoreError};
@@ -23,21 +24,29 @@ pub(crate) struct HostInspector {
     worker: String,
     version: String,
     isolation: IsolationSupport,
+    /// As reported to the leader, so that the doctor explains the leader's decisions.
+    missing_capabilities: Option<Vec<MissingCapability>>,
 }
 
 impl HostInspector {
-    pub(crate) fn new(options: &WorkerOptions, store: Store, isolation: IsolationSupport) -> Self {
+    pub(crate) fn new(
+        options: &WorkerOptions,
+        store: Store,
+        isolation: IsolationSupport,
+        missing_capabilities: Option<Vec<MissingCapability>>,
+    ) -> Self {
         let worker = options.name.to_string();
         let version = options.version.clone();
         let config = Arc::new(options.config.clone());
         let config_file = options.config_file.clone();
-        Self { config, config_file, store, worker, version, isolation }
+        Self { config, config_file, store, worker, version, isolation, missing_capabilities }
     }
 
     /// Sends the host's facts to the leader. `key` names a probe object that the leader has just
     /// written to the store.
     pub(crate) async fn report_facts(self, key: String, ledger: Arc<Ledger>) {
-        let Self { config, config_file, store, worker, version, isolation } = self;
+        let Self { config, config_file, store, worker, version, isolation, missing_capabilities } =
+            self;
         let deadline = tokio::time::Instant::now() + STORE_TEST_TIMEOUT;
         let packages = config.worker.packages.clone();
         let python_check =
@@ -83,6 +92,7 @@ impl HostInspector {
             worker,
             version,
             isolation,
+            missing_capabilities,
             pythons,
             python_problems,
             ..host_facts

@@ -1,5 +1,6 @@
 //! This host: its resources, its health, and notices that it will go away.
 
+pub(crate) mod capabilities;
 pub(crate) mod cgroup;
 pub(crate) mod diagnostics;
 pub(crate) mod folder;

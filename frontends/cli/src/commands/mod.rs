@@ -424,6 +424,9 @@ pub enum Command {
     /// Stream a program's data; started by a worker.
     #[command(hide = true)]
     ChannelServer,
+    /// Try mounts, namespaces and FUSE on this host; started by a worker or the doctor.
+    #[command(hide = true)]
+    ProbeHost,
     /// Run one rank of a job; started by a worker.
     #[command(hide = true)]
     Rank,
@@ -574,6 +577,7 @@ pub async fn run(cli: Cli) -> Result<()> {
         | Command::StartOnHost(_)
         | Command::LeaderTask
         | Command::ChannelServer
+        | Command::ProbeHost
         | Command::Rank
         | Command::Replica
         | Command::SelfTest { .. }

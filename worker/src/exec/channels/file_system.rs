@@ -50,7 +50,7 @@ pub(super) struct FileOwner {
 /// access blocks until [`serve_mount`] runs. The mount disappears with its last user.
 ///
 /// `folder` is created, and must be inside `mounts_folder`.
-pub(super) fn create_mount(mounts_folder: &Path, folder: &Path) -> io::Result<File> {
+pub(crate) fn create_fuse_mount(mounts_folder: &Path, folder: &Path) -> io::Result<File> {
     let open_device = || {
         let device = File::options().read(true).write(true).open(FUSE_DEVICE);
         device.map_err(|error| io::Error::other(format!("{FUSE_DEVICE}: {error}")))

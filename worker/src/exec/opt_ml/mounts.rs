@@ -8,7 +8,7 @@ use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
 use nix::errno::Errno;
-use nix::mount::{MntFlags, MsFlags, mount, umount2};
+use nix::mount::{MntFlags, umount2};
 use nix::sys::stat::{Mode, SFlag, mknod};
 
 use super::{OPT_ML, OptMlSpec, data};
@@ -139,7 +139,7 @@ pub(super) fn merge_missing_entries(
 fn create_opt_ml() -> Result<(), Errno> {
     let opt = Path::new("/opt");
     let original_opt = File::open(opt).map_err(to_errno)?;
-    mount(Some("tmpfs"), opt, Some("tmpfs"), MsFlags::empty(), Some("mode=755"))?;
+    namespace::mount_tmpfs(opt, 0o755)?;
 
     let original_path = fd_path(&original_opt);
     let merge_result =

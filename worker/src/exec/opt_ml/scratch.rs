@@ -21,7 +21,7 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt, PermissionsExt
 use std::path::{Path, PathBuf};
 
 use nix::errno::Errno;
-use nix::mount::{MntFlags, MsFlags, mount, umount2};
+use nix::mount::{MntFlags, umount2};
 use nix::sys::statfs::{AUTOFS_SUPER_MAGIC, fstatfs};
 use nix::unistd::{AccessFlags, access, getgid, getuid, pivot_root};
 use serde_json::Value;
@@ -293,9 +293,7 @@ impl FolderIsolator<'_> {
             Permissions::from_mode(original_dir.metadata()?.mode() | 0o700),
         )?;
         match folder == Path::new(SHARED_MEMORY_DIR) {
-            true => {
-                mount(Some("tmpfs"), target, Some("tmpfs"), MsFlags::empty(), Some("mode=1777"))?
-            }
+            true => namespace::mount_tmpfs(target, 0o1777)?,
             false => bind_mount(private_dir, target)?,
         }
 

@@ -7,7 +7,7 @@ use super::current::{Controller, CurrentCgroup};
 
 /// What started the worker, and so decides about its cgroup.
 #[derive(Clone, Copy, Debug)]
-enum Launcher {
+pub(crate) enum Launcher {
     Kubernetes,
     Container,
     Slurm,
@@ -17,7 +17,7 @@ enum Launcher {
 }
 
 impl Launcher {
-    fn detect() -> Self {
+    pub(crate) fn detect() -> Self {
         let is_set = |name| std::env::var_os(name).is_some();
         let has_container_marker =
             ["/.dockerenv", "/run/.containerenv"].iter().any(|file| Path::new(file).exists());
