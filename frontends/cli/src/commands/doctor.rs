@@ -1,7 +1,9 @@
 //! `cluster doctor` gathers facts about this host and the cluster, checks them for problems, and
 //! prints the findings.
 
+mod apparmor;
 mod bundle;
+mod capabilities;
 mod facts;
 mod findings;
 mod gather;
@@ -26,10 +28,23 @@ pub struct DoctorArgs {
     /// Also write the findings, the facts and the settings to this file, for a bug report. It has no secrets.
     #[arg(long, value_name = "FILE", num_args = 0..=1, default_missing_value = "cohort-doctor.json")]
     bundle: Option<PathBuf>,
+    /// Check nothing, and print an AppArmor profile that lets this program use user namespaces on Ubuntu 24.04.
+    #[arg(long, conflicts_with_all = ["host_only", "bundle"])]
+    print_apparmor_profile: bool,
+    /// Check nothing, and install and load that profile. Needs root.
+    #[arg(long, conflicts_with_all = ["host_only", "bundle", "print_apparmor_profile"])]
+    install_apparmor_profile: bool,
 }
 
 /// Runs all checks, and fails if any of them fails. Warnings do not cause a failure.
 pub async fn doctor(global: &GlobalArgs, args: &DoctorArgs) -> Result<()> {
+    if args.print_apparmor_profile {
+        return apparmor::print_profile(global);
+    }
+    if args.install_apparmor_profile {
+        return apparmor::install_profile(global);
+    }
+
     let (facts, config) = gather::gather_facts(global, args.host_only).await?;
     let redactor = Redactor::from_config(&config)?;
     let mut findings = findings::run_checks(&facts);

@@ -13,6 +13,7 @@ use coordinator_core::Millis;
 use serde::Serialize;
 
 use self::CheckStatus::{Failed, Passed, Skipped, Warning};
+use super::capabilities::describe_missing;
 use super::facts::{CheckScope, ClusterFacts, CoordinatorFacts, DoctorFacts};
 
 /// A disk with less free space counts as full.
@@ -40,6 +41,7 @@ pub(super) enum CheckKind {
     Clocks,
     Disk,
     Python,
+    Capabilities,
     Workers,
     Buckets,
     Backups,
@@ -113,6 +115,7 @@ pub(super) fn run_checks(facts: &DoctorFacts) -> Vec<Finding> {
         collector.check_http_port(node_facts);
     }
 
+    collector.check_capabilities(facts, &reachable_nodes);
     collector.check_store_was_tested(facts);
     collector.check_coordinators(facts);
     collector.check_clocks(facts, &reachable_nodes);
@@ -158,7 +161,12 @@ impl FindingCollector {
         advice: &str,
     ) {
         let hosts = Vec::from_iter((!host.is_empty()).then(|| host.to_owned()));
-        match self.0.iter_mut().find(|it| it.check == check && it.detail == detail) {
+        // Hosts can lack the same capability for different reasons.
+        let is_same = |finding: &&mut Finding| {
+            (finding.check, finding.detail.as_str()) == (check, detail)
+                && (check != CheckKind::Capabilities || finding.advice == advice)
+        };
+        match self.0.iter_mut().find(is_same) {
             Some(existing) => existing.hosts.extend(hosts),
             None => {
                 let detail = detail.to_owned();
@@ -206,6 +214,34 @@ impl FindingCollector {
                 detail,
                 "check again without --host-only while the cluster runs",
             );
+        }
+    }
+
+    /// Reports what each worker's host refuses. This host matters only while no cluster runs,
+    /// because a worker may start here.
+    fn check_capabilities(&mut self, facts: &DoctorFacts, reachable_nodes: &[&CoordinatorFacts]) {
+        let are_roles_on = facts.cluster.as_ref().is_some_and(|cluster| cluster.are_roles_on);
+        let mut hosts = Vec::new();
+        if facts.scope != CheckScope::Cluster {
+            hosts.push((THIS_HOST.to_owned(), &facts.local_host));
+        }
+        for node in reachable_nodes {
+            hosts.extend(node.hosts.iter().map(|host| (host_label(node, host), host)));
+        }
+
+        for (label, host) in hosts {
+            let Some(missing) = &host.missing_capabilities else { continue };
+            let problems = describe_missing(missing, are_roles_on);
+            if problems.is_empty() {
+                let detail = "it allows images, /opt/ml, streamed channels and network isolation";
+                self.add(CheckKind::Capabilities, Passed, &label, detail, "");
+            }
+
+            let restart = if host.worker.is_empty() { "" } else { ", then restart the worker" };
+            for (detail, remedy) in problems {
+                let advice = format!("{remedy}{restart}");
+                self.add(CheckKind::Capabilities, Warning, &label, &detail, &advice);
+            }
         }
     }
 

@@ -80,6 +80,7 @@ pub(super) async fn gather_facts(
     facts.local_host = HostFacts {
         pythons: python_support.interpreters,
         python_problems: python_support.problems,
+        missing_capabilities: worker::probe_capabilities().await,
         ..local_host
     };
     Ok((facts, config))

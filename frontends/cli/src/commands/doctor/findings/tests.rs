@@ -255,6 +255,28 @@ fn unreachable_ports_are_reported() {
 }
 
 #[test]
+fn missing_capabilities_are_reported_with_each_hosts_remedy() {
+    let lacks = |capability: &str, remedy: &str| {
+        let missing = json!([{ "capability": capability, "error": "EPERM", "remedy": remedy }]);
+        Some(serde_json::from_value(missing).expect("capabilities"))
+    };
+
+    assert_findings(
+        "warning capabilities [worker a]; warning capabilities [worker b]",
+        "and a training job's /opt/ml is at another path load a profile, then restart the worker",
+        |facts| {
+            facts.coordinators[0].hosts[1].missing_capabilities = lacks("mounts", "load a profile");
+            worker_b(facts).missing_capabilities = lacks("mounts", "set a sysctl");
+        },
+    );
+    // The cluster runs nothing on the host of a client.
+    assert_findings("", "", |facts| {
+        facts.local_host.missing_capabilities = lacks("mounts", "load a profile");
+        worker_b(facts).missing_capabilities = Some(Vec::new());
+    });
+}
+
+#[test]
 fn roles_need_root_and_should_be_strict() {
     assert_findings("failed workers [worker b]", "not root", |facts| {
         worker_b(facts).is_root = false
