@@ -14,6 +14,8 @@
 # The cluster must run then, with roles on.
 # COHORT_NOTICES=aws, gcp or azure makes the workers watch for the spot notices of that cloud; `off` ends that.
 # COHORT_PLAINTEXT_DATA=true turns off the encryption between ranks, which built-in jobs on several GPUs need.
+# COHORT_APPARMOR=on installs Cohort's AppArmor profile where user namespaces need one, as on Ubuntu 24.04; `off` ends that.
+# An ordinary user needs sudo without a password for it.
 # COHORT_HTTP=open opens the HTTP port of a cluster that an earlier release has installed.
 set -euo pipefail
 umask 077
@@ -123,6 +125,17 @@ aws | gcp | azure) echo "notices.sources = [\"$COHORT_NOTICES\"]" >"$dir/notices
     exit 2
     ;;
 esac
+case ${COHORT_APPARMOR:-} in
+'') ;;
+on) touch "$dir/apparmor" ;;
+off) rm -f "$dir/apparmor" ;;
+*)
+    echo "$0: COHORT_APPARMOR=$COHORT_APPARMOR: expected on or off" >&2
+    exit 2
+    ;;
+esac
+apparmor=
+if [ -e "$dir/apparmor" ]; then apparmor=1; fi
 if [ "${COHORT_NAMES:-}" ]; then echo "$COHORT_NAMES" >"$dir/names"; fi
 aliases=$(<"$dir/names")
 
@@ -249,15 +262,25 @@ if [ "$(id -u)" = 0 ]; then
     program=/usr/local/bin/cluster
     if ! { install -D -m 755 cluster "$program.new" && mv -f "$program.new" "$program"; }; then
         echo "$name: cannot write $program, so the services use $PWD/cluster" >&2
-        program=$working_dir/cluster
+        program=$PWD/cluster
     fi
     command="$program %i --config host.toml"
+    as_root=()
 else
     units=$HOME/.config/systemd/user user=--user
     working_dir=%h/cohort
+    program=$PWD/cluster
     command="/bin/sh %h/cohort/start.sh %i"
+    as_root=(sudo --non-interactive)
     # The user's services also run while the user is not logged in.
     loginctl enable-linger
+fi
+
+if [ "${APPARMOR:-}" ] && grep -qsx 1 /proc/sys/kernel/apparmor_restrict_unprivileged_userns; then
+    if ! "${as_root[@]}" "$program" doctor --install-apparmor-profile >/dev/null; then
+        echo "$name: warning: the AppArmor profile is not installed, so images and /opt/ml may not work" >&2
+        echo "on that host, run \`sudo $program doctor --install-apparmor-profile\`, and restart cohort@worker" >&2
+    fi
 fi
 
 mkdir -p "$units"
@@ -316,7 +339,7 @@ for host; do
     incoming=cohort/.incoming-$name
     # shellcheck disable=SC2029
     tar -C "$dir" -I 'gzip -1' -c cluster cohort@.service install.sh start.sh host.toml ca.pem s3-ca.pem "${secrets[@]}" |
-        ssh -- "$host" "mkdir -p $incoming && cd $incoming && tar -xzp --no-same-owner && WAIT=$wait bash install.sh $name $services"
+        ssh -- "$host" "mkdir -p $incoming && cd $incoming && tar -xzp --no-same-owner && WAIT=$wait APPARMOR=$apparmor bash install.sh $name $services"
     echo "$host: $services"
 done
 echo "$members" >"$dir/members"

@@ -31,6 +31,7 @@ impl<'a> MockHosts<'a> {
             r#"case $1 in
             coordinator | worker) echo $(sed -n 's/^\(name\|node\) = //p' host.toml) "${{PWD#"$HOME"/}}" ;;
             --version | --config) ;;
+            doctor) echo "${{0#"$HOME"/}} $*" >>~/doctor.log ;;
             *) exec {} "$@" ;;
             esac"#,
             env!("CARGO_BIN_EXE_cluster")
@@ -44,6 +45,7 @@ impl<'a> MockHosts<'a> {
             ("uname", r#"echo "$MOCK_HOST""#),
             ("systemctl", "true"),
             ("loginctl", "true"),
+            ("sudo", r#"exec "${@:2}""#),
             ("boot", BOOT_SCRIPT),
         ];
         for (name, script) in scripts {
@@ -135,4 +137,31 @@ fn a_system_service_runs_the_program_from_usr_local_bin() {
     let exec_start = "ExecStart=/usr/local/bin/cluster %i --config host.toml";
     let expected = [exec_start, r#"1 "nas" cohort"#, exec_start, r#"1 "gpu1" cohort/hosts/gpu1"#];
     assert_eq!(Vec::from_iter(output.stdout.lines()), expected);
+}
+
+#[test]
+fn the_apparmor_profile_is_installed_only_on_request() {
+    if common::host::lacks_user_namespaces() {
+        return;
+    }
+
+    let folder = &*new_scratch_dir();
+    let hosts = MockHosts::new(folder, 1000);
+    // Only `restricted`, `asked` and `remembered` have Ubuntu's setting.
+    let script = r#"
+        launch() { "$0" launch ssh --apply --store file:///shared "$1"; }
+        mount -t tmpfs tmpfs /proc/sys/kernel
+        COHORT_APPARMOR=on launch unrestricted
+        echo 1 >/proc/sys/kernel/apparmor_restrict_unprivileged_userns
+        COHORT_APPARMOR=off launch restricted
+        COHORT_APPARMOR=on launch asked
+        launch remembered"#;
+    let mut command = Command::new("unshare");
+    command.args(["--map-root-user", "--mount", "bash", "-ec", script]);
+    hosts.run(command.arg(env!("CARGO_BIN_EXE_cluster"))).expect_code(0);
+
+    let calls = fs::read_to_string(folder.join("home/doctor.log")).expect("written");
+    let expected = ["asked", "remembered"]
+        .map(|host| format!("cohort/hosts/{host}/cluster doctor --install-apparmor-profile"));
+    assert_eq!(Vec::from_iter(calls.lines()), expected);
 }
