@@ -167,7 +167,8 @@ impl Worker {
         crate::host::cgroup::claim_container_cgroup();
         let fences = ProjectFences::new(&config.worker, Arc::clone(&folders));
         let control_groups = open_control_groups(&folder).await?;
-        let missing_capabilities = capabilities::probe_worker(&control_groups).await;
+        let overlay_dir = folders.overlay_root().unwrap_or(&options.dir);
+        let missing_capabilities = capabilities::probe_worker(&control_groups, overlay_dir).await;
         let inspector = HostInspector::new(
             &options,
             store,

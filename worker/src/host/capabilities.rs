@@ -30,8 +30,15 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(60);
 const MOUNT_POINTS: [&str; 3] = ["/dev/shm", "/tmp", "/run"];
 
 /// Returns what this host refuses to the worker, or `None` if the probe does not run.
-pub(crate) async fn probe_worker(control_groups: &ControlGroups) -> Option<Vec<MissingCapability>> {
+/// `overlay_dir` is where the worker keeps the overlays' changes.
+pub(crate) async fn probe_worker(
+    control_groups: &ControlGroups,
+    overlay_dir: &Path,
+) -> Option<Vec<MissingCapability>> {
     let mut missing = probe_capabilities().await?;
+    if !missing.iter().any(|it| it.capability == Capability::Overlays) {
+        missing.extend(super::overlay_disk::find_obstacle(overlay_dir));
+    }
     if let Err(error) = control_groups.check_support() {
         let capability = Capability::Cgroups;
         let error = error.to_string();

@@ -6,6 +6,7 @@ use std::io;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
+use api::protocol::capabilities::{Capability, MissingCapability};
 use nix::sys::statfs::{TMPFS_MAGIC, statfs};
 use nix::unistd::geteuid;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
@@ -41,16 +42,17 @@ impl OverlayScratch {
                 ))
             });
         }
-        let Some(problem) = explain_unsupported(worker_dir) else { return Ok(None) };
+        if !is_unsupported(worker_dir) {
+            return Ok(None);
+        }
 
         // Slurm and similar systems point TMPDIR at the node's scratch disk.
         let job_temp_dir = std::env::var_os("TMPDIR").map(PathBuf::from);
         let default_dirs = [PERSISTENT_TEMP_DIR, "/tmp"].map(PathBuf::from);
         let mut parents = job_temp_dir.into_iter().chain(default_dirs);
         let scratch = parents.find_map(|parent| Self::create_in(&parent).ok());
-        match &scratch {
-            Some(it) => info!(folder = %it.folder.display(), "overlays keep their changes here"),
-            None => warn!("images cannot run, because {problem}"),
+        if let Some(scratch) = &scratch {
+            info!(folder = %scratch.folder.display(), "overlays keep their changes on a local disk");
         }
         Ok(scratch)
     }
@@ -94,22 +96,26 @@ pub(crate) fn find_persistent_dir(default_dir: &Path) -> Option<PathBuf> {
             && supports_overlays(folder).unwrap_or(false)
     };
     let fallback = || {
-        explain_unsupported(default_dir)?;
-        Some(PathBuf::from(PERSISTENT_TEMP_DIR)).filter(is_suitable)
+        is_unsupported(default_dir).then(|| PathBuf::from(PERSISTENT_TEMP_DIR)).filter(is_suitable)
     };
     configured_dir().filter(is_suitable).or_else(fallback)?.canonicalize().ok()
 }
 
 /// Returns the problem and its remedy if `folder` is known not to support overlays.
-pub(crate) fn explain_unsupported(folder: &Path) -> Option<String> {
-    let is_unsupported = !supports_overlays(folder).unwrap_or(true);
-    is_unsupported.then(|| {
-        format!(
-            "`{}` is on a file system that cannot hold an overlay's changes, such as NFS (start \
-             the worker with {OVERLAY_DIR_VARIABLE} set to a folder on a local disk)",
+pub(crate) fn find_obstacle(folder: &Path) -> Option<MissingCapability> {
+    is_unsupported(folder).then(|| MissingCapability {
+        capability: Capability::Overlays,
+        error: format!(
+            "`{}` is on a file system that cannot hold an overlay's changes, such as NFS",
             folder.display()
-        )
+        ),
+        remedy: format!("set {OVERLAY_DIR_VARIABLE} to a folder on a local disk for the worker"),
     })
+}
+
+/// Formats [`find_obstacle`]'s result for a message.
+pub(crate) fn explain_unsupported(folder: &Path) -> Option<String> {
+    find_obstacle(folder).map(|obstacle| format!("{} ({})", obstacle.error, obstacle.remedy))
 }
 
 /// Creates a folder with a random name, which only this user can enter.
@@ -137,6 +143,10 @@ pub(crate) fn open_own_folder(path: &Path) -> io::Result<LockFile> {
 
 fn configured_dir() -> Option<PathBuf> {
     std::env::var_os(OVERLAY_DIR_VARIABLE).filter(|value| !value.is_empty()).map(PathBuf::from)
+}
+
+fn is_unsupported(folder: &Path) -> bool {
+    !supports_overlays(folder).unwrap_or(true)
 }
 
 /// Tests for the operation that overlayfs needs and network file systems lack: a rename that
