@@ -13,6 +13,7 @@ mod bench_faults;
 mod binaries;
 mod builds;
 mod burn;
+mod capabilities;
 mod capacity;
 mod capture;
 mod chaos;

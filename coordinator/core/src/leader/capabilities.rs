@@ -6,7 +6,9 @@
 
 use api::protocol::capabilities::{Capability, CapabilitySet, MissingCapability, Requirement};
 use api::protocol::command::ApplyRequest;
+use api::records::AnyRecord;
 use api::spec::WorkloadSpec;
+use serde::Deserialize;
 
 use super::Leader;
 use super::client::RecordOrigin;
@@ -16,6 +18,7 @@ use super::resource_request::ResourceRequest;
 use super::workers::Worker;
 use crate::decision::Rejection;
 use crate::kinds::ChildAction;
+use crate::kinds::tuning::{TrialTemplate, TuningSpec};
 use crate::records::Records;
 use crate::transaction::RecordKey;
 
@@ -38,6 +41,17 @@ impl Workload {
     pub(super) fn required_capabilities(&self) -> CapabilitySet {
         self.requirements().flat_map(|requirement| requirement.capabilities).copied().collect()
     }
+}
+
+/// Returns the jobs and commands that a search runs as trials. Other records have none.
+fn trial_templates(record: &AnyRecord) -> Vec<WorkloadSpec> {
+    let search = TuningSpec::deserialize(&record.spec);
+    let definitions = search.into_iter().flat_map(|search| search.definitions);
+    let templates = definitions.filter_map(|definition| match definition.template {
+        TrialTemplate::Workload(spec) => Some(*spec),
+        TrialTemplate::Request(_) => None,
+    });
+    templates.collect()
 }
 
 impl Leader {
@@ -149,6 +163,12 @@ impl Leader {
         if records.get_live(&key.kind, &key.id).is_some() {
             return Ok(());
         }
+
+        // A search starts its first trial only after the sampler has answered.
+        for template in trial_templates(&record) {
+            self.check_capabilities(records, origin, &template)?;
+        }
+
         let project_records = records.scoped_to_project(origin.project());
         let Ok((_, plan)) = kind.reconcile(&record, &self.view(&project_records, &key)) else {
             return Ok(());
