@@ -94,7 +94,8 @@ impl ControlGroups {
     pub(crate) fn check_support(&self) -> io::Result<()> {
         for controller in [Controller::Memory, Controller::Cpu] {
             let current = CurrentCgroup::find(Path::new("/"), controller);
-            let Some(parent) = current.and_then(CurrentCgroup::into_delegated) else {
+            let parent = current.and_then(CurrentCgroup::into_delegated);
+            let Some(parent) = parent.filter(|parent| parent.has_controller(controller)) else {
                 let name = controller.name();
                 return Err(io::Error::other(format!("the controller `{name}` is not delegated")));
             };

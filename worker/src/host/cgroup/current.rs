@@ -38,6 +38,14 @@ pub(super) struct Cgroup {
     pub(super) is_unified: bool,
 }
 
+impl Cgroup {
+    /// Returns whether the group may use `controller`. In version 2, its parent must enable that.
+    pub(super) fn has_controller(&self, controller: Controller) -> bool {
+        let names = fs::read_to_string(self.folder.join("cgroup.controllers")).unwrap_or_default();
+        !self.is_unified || names.split_whitespace().any(|name| name == controller.name())
+    }
+}
+
 /// This process's cgroup, as the hierarchy's mount point and the path under it.
 pub(super) struct CurrentCgroup {
     mount: PathBuf,
