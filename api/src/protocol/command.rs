@@ -216,7 +216,8 @@ pub enum Command {
         worker: Name,
     },
     /// Tells the leader that an autoscaler can add workers, so that it queues work that none of
-    /// the present workers can run. Returns `null`.
+    /// the present workers can run. Returns which workers lack what waiting work needs, as defined
+    /// in `coordinator/core`.
     AnnouncePool {
         /// How long the announcement holds unless it is repeated.
         valid_for: TimeSpan,

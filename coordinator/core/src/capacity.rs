@@ -10,9 +10,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use api::ids::Name;
+use api::protocol::capabilities::Capability;
 use api::queue::{QueueEntry, WaitCause};
 use api::records::{KIND_REPLICAS, WorkerState, WorkerView};
 use api::resources::HostResources;
+use serde::{Deserialize, Serialize};
 
 use crate::decision::Millis;
 
@@ -41,6 +43,25 @@ pub struct MachinePool {
     pub idle_timeout_ms: u64,
     /// A machine without a usable worker is released after this time.
     pub start_timeout_ms: u64,
+}
+
+/// What keeps workloads off workers that have free resources. Empty entries are left out.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct CapabilityReport {
+    /// What each unfinished workload needs, by its id.
+    pub required: BTreeMap<Name, Vec<Capability>>,
+    /// What each worker lacks.
+    pub missing: BTreeMap<Name, Vec<Capability>>,
+}
+
+impl CapabilityReport {
+    fn allows(&self, worker: &Name, workload: &Name) -> bool {
+        let Some((required, missing)) = self.required.get(workload).zip(self.missing.get(worker))
+        else {
+            return true;
+        };
+        !required.iter().any(|capability| missing.contains(capability))
+    }
 }
 
 /// An action that the autoscaler has decided on.
@@ -75,6 +96,7 @@ pub struct Autoscaler {
     last_machine_number: u64,
     failures: u32,
     backoff_until: Millis,
+    capabilities: CapabilityReport,
 }
 
 /// The free capacity of a worker, or the expected capacity of a machine.
@@ -133,15 +155,23 @@ impl<'a> FreeCapacity<'a> {
 
 /// Places the workloads that wait for capacity, using first fit. A workload whose tasks must run
 /// together reserves nothing unless they all fit.
-fn pack_first_fit(capacities: &mut [FreeCapacity<'_>], queue: &[QueueEntry]) {
+fn pack_first_fit(
+    capacities: &mut [FreeCapacity<'_>],
+    queue: &[QueueEntry],
+    capabilities: &CapabilityReport,
+) {
     for workload in queue.iter().filter(|workload| workload.cause == WaitCause::Capacity) {
-        let fitting_total: u64 =
-            capacities.iter().map(|capacity| u64::from(capacity.fitting_tasks(workload))).sum();
+        let fitting_tasks = |capacity: &FreeCapacity<'_>| {
+            let is_capable =
+                capacity.name.is_none_or(|name| capabilities.allows(name, &workload.id));
+            if is_capable { capacity.fitting_tasks(workload) } else { 0 }
+        };
+        let fitting_total: u64 = capacities.iter().map(fitting_tasks).map(u64::from).sum();
         // Serving replicas are the exception, because each is useful on its own.
         if fitting_total >= u64::from(workload.tasks) || workload.kind == KIND_REPLICAS {
             let mut remaining_tasks = workload.tasks;
             for capacity in &mut *capacities {
-                let tasks = capacity.fitting_tasks(workload).min(remaining_tasks);
+                let tasks = fitting_tasks(capacity).min(remaining_tasks);
                 capacity.reserve(workload, tasks);
                 remaining_tasks -= tasks;
             }
@@ -162,7 +192,15 @@ impl Autoscaler {
             last_machine_number: 0,
             failures: 0,
             backoff_until: Millis(0),
+            capabilities: CapabilityReport::default(),
         }
+    }
+
+    /// Takes the leader's latest report. The pool's own workers count as capable, because another
+    /// machine of the pool would lack the same.
+    pub fn set_capabilities(&mut self, mut report: CapabilityReport) {
+        report.missing.retain(|worker, _| !self.owns_machine(worker.as_str()));
+        self.capabilities = report;
     }
 
     /// Returns whether a machine with this name belongs to the pool.
@@ -352,7 +390,7 @@ impl Autoscaler {
         let headroom = max.saturating_sub(self.machines.len());
         capacities.extend(std::iter::repeat_n(FreeCapacity::new(None, *slots, host), headroom));
 
-        pack_first_fit(&mut capacities, queue);
+        pack_first_fit(&mut capacities, queue, &self.capabilities);
         capacities.retain(|capacity| capacity.is_needed);
         let start_count = capacities.iter().filter(|capacity| capacity.name.is_none()).count();
         (capacities.iter().filter_map(|capacity| capacity.name.cloned()).collect(), start_count)

@@ -16,6 +16,7 @@ use api::records::WorkerView;
 use api::spec::serving::RequestLoad;
 use api::spending::{IdleResource, SpendingQuery};
 use api::{Generation, Name, Rank};
+use coordinator_core::capacity::CapabilityReport;
 use coordinator_core::members::RaftMembership;
 use coordinator_core::records::ArchiveUpdate;
 use coordinator_core::{LeaderInput, Millis, RecordKey, RecordWrite, SessionId, TaskLocation};
@@ -87,6 +88,8 @@ pub(crate) enum LeaderLoopEvent {
     ListIdle { request: SpendingQuery, reply: oneshot::Sender<(Millis, Vec<IdleResource>)> },
     /// Lists the queued workloads and why they wait.
     ListQueue { reply: oneshot::Sender<QueueView> },
+    /// Lists the capabilities that workloads need and workers lack.
+    ListCapabilities { reply: oneshot::Sender<CapabilityReport> },
     /// Sends a query to a job's ranks, and returns their tasks and workers.
     QueryRanks {
         job: Name,
@@ -158,9 +161,13 @@ impl LeaderHandle {
     }
 
     /// Tells the leader that an autoscaler can add workers during the next `valid_for_ms`.
-    pub(crate) async fn announce_pool(&self, valid_for_ms: u64) -> Result<(), Status> {
+    pub(crate) async fn announce_pool(
+        &self,
+        valid_for_ms: u64,
+    ) -> Result<CapabilityReport, Status> {
         let input = LeaderLoopEvent::Core(LeaderInput::PoolAnnounced { valid_for_ms });
-        self.inputs.send(input).await.map_err(|_| leadership_lost())
+        self.inputs.send(input).await.map_err(|_| leadership_lost())?;
+        self.send_and_wait(|reply| LeaderLoopEvent::ListCapabilities { reply }).await
     }
 
     /// Sends an effect's result to the leader. If the term has ended, the next leader repeats the

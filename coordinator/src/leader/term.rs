@@ -296,6 +296,9 @@ impl LeaderTerm {
                 }
                 return self.reply_after_commit(reply, ());
             }
+            LeaderLoopEvent::ListCapabilities { reply } => {
+                return self.reply_after_commit(reply, self.leader.capability_report());
+            }
             LeaderLoopEvent::ListQueue { reply } => {
                 return self.reply_after_commit(reply, self.leader.queue_view(self.clock.now()));
             }

@@ -215,3 +215,24 @@ fn in_random_histories_a_pool_keeps_its_limits_and_ends_at_its_minimum() {
         assert_eq!((pool.listed_machines.len(), pool.workers.len()), (1, 1), "seed {seed}");
     }
 }
+
+#[test]
+fn an_idle_worker_that_cannot_run_the_work_does_not_keep_the_pool_from_growing() {
+    let view = serde_json::json!({
+        "name": "laptop", "host": "laptop", "slots": 4, "used": 0, "attached": true, "lease_ms": 1, "tasks": [],
+    });
+    let worker: WorkerView = serde_json::from_value(view).expect("a worker");
+    let work = waiting_workload(1, 0);
+
+    for (lacking, expected_starts) in [(Capability::Fuse, 0), (Capability::Mounts, 1)] {
+        let MockPool { mut scaler, now, .. } = MockPool::new(0, 3);
+        scaler.set_capabilities(CapabilityReport {
+            required: [(work.id.clone(), vec![Capability::Mounts])].into(),
+            missing: [(worker.name.clone(), vec![lacking])].into(),
+        });
+
+        let workers = std::slice::from_ref(&worker);
+        let actions = scaler.decide(&BTreeSet::new(), workers, std::slice::from_ref(&work), now);
+        assert_eq!(actions.len(), expected_starts, "{actions:?}");
+    }
+}

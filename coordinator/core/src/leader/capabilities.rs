@@ -16,6 +16,7 @@ use super::index::Workload;
 use super::policy::validate_and_resolve_spec;
 use super::resource_request::ResourceRequest;
 use super::workers::Worker;
+use crate::capacity::CapabilityReport;
 use crate::decision::Rejection;
 use crate::kinds::ChildAction;
 use crate::kinds::tuning::{TrialTemplate, TuningSpec};
@@ -38,8 +39,8 @@ impl Workload {
         model_programs.chain(command).flat_map(Requirement::of)
     }
 
-    pub(super) fn required_capabilities(&self) -> CapabilitySet {
-        self.requirements().flat_map(|requirement| requirement.capabilities).copied().collect()
+    pub(super) fn required_capabilities(&self) -> impl Iterator<Item = Capability> {
+        self.requirements().flat_map(|requirement| requirement.capabilities).copied()
     }
 }
 
@@ -71,6 +72,25 @@ impl Leader {
 
     pub(super) fn has_capabilities(&self, worker: &Worker, request: &ResourceRequest) -> bool {
         !request.capabilities.intersects(self.missing_capabilities(worker))
+    }
+
+    /// Returns what an autoscaler needs to tell which free workers are of no use to waiting work.
+    pub fn capability_report(&self) -> CapabilityReport {
+        let mut report = CapabilityReport::default();
+        for workload in self.index.live() {
+            let required = Vec::from_iter(workload.required_capabilities());
+            if !required.is_empty() {
+                report.required.insert(workload.id.clone(), required);
+            }
+        }
+
+        for (name, worker) in self.workers.iter() {
+            let missing = Vec::from_iter(self.obstacles(worker).map(|it| it.capability));
+            if !missing.is_empty() {
+                report.missing.insert(name.clone(), missing);
+            }
+        }
+        report
     }
 
     /// Returns a message suffix that names a worker on which only a capability is missing for the

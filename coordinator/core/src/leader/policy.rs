@@ -123,7 +123,7 @@ impl Workload {
             project,
             min_worker_level: self.min_worker_level(),
             max_worker_level: None,
-            capabilities: self.required_capabilities(),
+            capabilities: self.required_capabilities().collect(),
             excluded_workers,
         }
     }

@@ -263,7 +263,9 @@ async fn reconcile_pool(
     // A leader of an earlier release rejects this, but never refuses work for want of a worker.
     let valid_for = TimeSpan::millis(args.every.as_millis().saturating_add(ANNOUNCEMENT_MARGIN_MS));
     let announcement = api::protocol::command::Command::AnnouncePool { valid_for };
-    let _ = client.execute::<()>(&announcement).await;
+    if let Ok(report) = client.execute(&announcement).await {
+        scaler.set_capabilities(report);
+    }
 
     // Read the workers before the queue, so that work scheduled in between gets no extra machine.
     let workers = client.workers().await.inspect_err(|_| scaler.record_leader_failure())?;
