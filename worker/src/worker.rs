@@ -168,7 +168,12 @@ impl Worker {
         let fences = ProjectFences::new(&config.worker, Arc::clone(&folders));
         let control_groups = open_control_groups(&folder).await?;
         let overlay_dir = folders.overlay_root().unwrap_or(&options.dir);
-        let missing_capabilities = capabilities::probe_worker(&control_groups, overlay_dir).await;
+        // No other worker will ever join a temporary one, so its tasks fail instead of waiting.
+        let missing_capabilities = if options.is_temporary {
+            None
+        } else {
+            capabilities::probe_worker(&control_groups, overlay_dir).await
+        };
         let inspector = HostInspector::new(
             &options,
             store,
