@@ -1,0 +1,177 @@
+"""The matrix's row for Kubernetes: installs the Helm chart, and then disturbs its pods."""
+
+import re
+import tempfile
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from hosts.guest import Guest
+from hosts.kubernetes_chart import WORKER_MEMORY_MIB, Release
+from hosts.kubernetes_cluster import GUEST_PACKAGES, wait_for
+
+DIGITS = Path(__file__).resolve().parents[2] / "examples/digits"
+WORKER = "cohort-worker-0"
+
+STEPS = 120
+# A small model, because floating point is slow in emulation. Three ranks need both workers.
+JOB_SETTINGS = [
+    "channels.train.uri=s3://cohort/data/train.csv.gz",
+    "channels.validation.uri=s3://cohort/data/validation.csv.gz",
+    "hyperparameters.width=8",
+    "hyperparameters.stages=1",
+    "batch.global=12",
+    "batch.lanes=3",
+    "resources.ranks=3",
+    "checkpoint.every_steps=10",
+    f"evaluate.every_steps={STEPS}",
+    f"stop.max_steps={STEPS}",
+]
+
+# Keeps a CPU busy, and then prints its cgroup's limit and statistics.
+CPU_HOG = """
+timeout 5 sh -c 'while :; do :; done'
+cd /sys/fs/cgroup$(cut -d: -f3- /proc/self/cgroup) && cat cpu.max cpu.stat
+"""
+
+# Prints again and again how many bytes it can read from any token or key in the Secret's volume.
+SECRET_READER = """
+while :; do
+    bytes=$(find /etc/cohort/ -name token -o -name host.key | xargs -r cat | wc -c)
+    echo "user $(id -u) read $bytes bytes"
+    sleep 5
+done
+"""
+
+
+def submit_training(release: Release, name: str) -> None:
+    settings = [f"--set={setting}" for setting in [f"name={name}", *JOB_SETTINGS]]
+    release.run("submit", str(DIGITS / "job.toml"), *settings)
+
+
+def wait_for_checkpoint(release: Release, name: str, after_step: int) -> int:
+    """Waits for a checkpoint of the unfinished job after the given step, and returns its step."""
+
+    def has_checkpoint(status: Any) -> bool:
+        assert status["phase"] != "succeeded", "the job ended before it could be disturbed"
+        checkpoint = status.get("checkpoint")
+        return status["phase"] == "running" and checkpoint and checkpoint["step"] > after_step
+
+    return int(release.wait_for_job(name, has_checkpoint)["checkpoint"]["step"])
+
+
+def wait_for_model(release: Release, name: str) -> Any:
+    return release.wait_for_job(name, lambda status: status["phase"] == "succeeded")
+
+
+def train(release: Release) -> str:
+    for name in ["train.csv.gz", "validation.csv.gz"]:
+        release.upload(DIGITS / name, f"data/{name}")
+    submit_training(release, "undisturbed")
+
+    status = wait_for_model(release, "undisturbed")
+    workers = sorted({rank["worker"] for rank in status["timeline"]["last_gang"][0]})
+    assert len(workers) == 2, workers
+    return f"{STEPS} steps on {' and '.join(workers)}"
+
+
+def delete_pods_while_training(release: Release) -> str:
+    submit_training(release, "disturbed")
+    first_step = wait_for_checkpoint(release, "disturbed", 0)
+    release.delete_pod("cohort-worker-1")
+
+    # A checkpoint may have been saved while the pod ended.
+    saved_step = wait_for_checkpoint(release, "disturbed", 0)
+    second_step = wait_for_checkpoint(release, "disturbed", saved_step)
+    leader_pod = f"cohort-coordinator-{release.query('status')['leader'] - 1}"
+    release.delete_pod(leader_pod)
+
+    digest = wait_for_model(release, "disturbed")["model"]["sha256"]
+    expected = wait_for_model(release, "undisturbed")["model"]["sha256"]
+    assert digest == expected, f"the model's SHA-256 is {digest}, but {expected} if undisturbed"
+    return (
+        f"deleted a worker after step {first_step} and {leader_pod} after step {second_step}; "
+        f"SHA-256 {digest[:12]} both times"
+    )
+
+
+def exceed_memory(release: Release, name: str) -> str:
+    """Lets a job pass its own limit, and another the pod's, beside a job that must survive."""
+    bystander = f"bystander-{name}"
+    release.run("run", "--detach", f"--name={bystander}", "--", "sleep", "infinity")
+    before = release.wait_for_job(bystander, lambda status: status["phase"] == "running")
+
+    # `tail` waits for the end of a line, and keeps all of it in memory.
+    limited = release.try_run("run", "--memory=64MiB", "--", "tail", "/dev/zero")
+    assert "out of memory" in limited.stdout + limited.stderr, limited
+    unlimited = release.try_run("run", "--", "tail", "/dev/zero")
+    assert "SIGKILL" in unlimited.stdout + unlimited.stderr, unlimited
+
+    after = release.query("job", bystander)["status"]
+    assert (after["phase"], after["generation"]) == ("running", before["generation"]), after
+    [container] = release.kubernetes.get("pod", WORKER)["status"]["containerStatuses"]
+    assert container["restartCount"] == 0 and "running" in container["state"], container
+
+    release.run("stop", bystander)
+    return (
+        f"one job ended at its 64 MiB and one at the pod's {WORKER_MEMORY_MIB} MiB; a third ran on"
+    )
+
+
+def limit_cpu(release: Release) -> str:
+    output = release.run("run", "--cpus=0.1", "--", "sh", "-c", CPU_HOG)
+    throttled = re.search(r"nr_throttled (\d+)", output)
+    assert "10000 100000" in output and throttled and int(throttled[1]) > 0, output
+    return f"--cpus 0.1 throttled a busy loop in {throttled[1]} periods"
+
+
+def check_limits(release: Release, name: str, *values: str) -> str:
+    release.upgrade("workers=1", *values)
+    return f"{exceed_memory(release, name)}; {limit_cpu(release)}"
+
+
+def replace_secret(release: Release) -> str:
+    def run_in_worker(*command: str) -> str:
+        return release.kubernetes.run("exec", WORKER, "--", *command).strip()
+
+    def read_reports() -> list[tuple[str, str]]:
+        log = release.run("--project=team", "logs", "reader")
+        return re.findall(r"user (\d+) read (\d+) bytes", log)
+
+    mode = run_in_worker("stat", "--dereference", "--format=%a", "/etc/cohort/token")
+    assert mode == "440", mode
+
+    release.run("user", "add", "ada", "--administrator")
+    release.run("project", "add", "team")
+    release.run("roles", "on", "--strict")
+    release.run("--project=team", "run", "--detach", "--name=reader", "sh", "-c", SECRET_READER)
+    wait_for("the reader", read_reports)
+
+    # Any change of the Secret replaces all files. A change of the pod makes the kubelet look.
+    old_folder = run_in_worker("readlink", "/etc/cohort/..data")
+    release.kubernetes.run("patch", "secret/cohort", '--patch={"stringData": {"renewed": "1"}}')
+    release.kubernetes.run("annotate", "pod", WORKER, "renewed=1")
+    wait_for("new files", lambda: run_in_worker("readlink", "/etc/cohort/..data") != old_folder)
+
+    report_count = len(read_reports())
+    wait_for("the reader", lambda: len(read_reports()) >= report_count + 2)
+    reports = read_reports()
+    assert all(user != "0" and byte_count == "0" for user, byte_count in reports), reports
+    return "a confined job read 0 bytes before and after the kubelet replaced the files"
+
+
+def run(program: Path, keep: bool, check: Callable[[str, Callable[[], str]], bool]) -> None:
+    with (
+        tempfile.TemporaryDirectory() as folder,
+        Guest("kubernetes", GUEST_PACKAGES, memory_mib=6144, keep=keep) as guest,
+        Release(program, guest, Path(folder)) as release,
+    ):
+        if not check("Helm chart", release.install):
+            return
+
+        if check("two worker pods", partial(train, release)):
+            check("deleted pods", partial(delete_pods_while_training, release))
+        check("limits", partial(check_limits, release, "default"))
+        check("limits, privileged", partial(check_limits, release, "privileged", "privileged=true"))
+        check("replaced Secret", partial(replace_secret, release))
