@@ -169,6 +169,21 @@ fn commands_wait_until_a_starting_cluster_has_written_its_addresses() {
 }
 
 #[test]
+fn down_stops_a_cluster_that_hangs_while_starting() {
+    let folder = &*new_scratch_dir();
+    let dir = &folder.join("c");
+    fs::create_dir(dir).expect("created");
+    let records_lock = LockFile::open(&dir.join("records.lock")).expect("opened");
+    records_lock.lock().expect("locked");
+
+    let mut cluster = WatchedCommand::start(dir, "up --port 0 --slots 1");
+    cluster.wait_for_stderr("waiting for another command that reads", 1);
+
+    assert_eq!(invoke_cli_json(dir, "down")["was_running"], true);
+    cluster.finish().expect_code(130);
+}
+
+#[test]
 fn a_request_outlasts_frozen_peers_and_is_applied_once() {
     let folder = &*new_scratch_dir();
     let (coordinators, config) = start_coordinators(folder, &free_ports(3));

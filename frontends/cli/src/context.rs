@@ -125,10 +125,15 @@ pub async fn connect(global: &GlobalArgs) -> Result<ClusterClient> {
 }
 
 impl ClusterAccess {
-    /// Finds the cluster that the command line names.
+    /// Finds the cluster that the command line names, and waits for it if it is starting.
     pub fn find(global: &GlobalArgs) -> Result<(Self, StoreSection)> {
+        slow_cluster::wait_while_starting(&cluster_dir(global))?;
+        Self::find_without_waiting(global)
+    }
+
+    /// Like [`Self::find`], but for a starting cluster it returns what the previous run has left.
+    pub fn find_without_waiting(global: &GlobalArgs) -> Result<(Self, StoreSection)> {
         let dir = cluster_dir(global);
-        slow_cluster::wait_while_starting(&dir)?;
         if let Some(path) = &global.config {
             let config = read_config(path)?;
             // If `cluster up` is running with this file, use the certificates that it generated.
@@ -385,7 +390,8 @@ fn run_folders(name: &str) -> impl Iterator<Item = PathBuf> {
 
 /// The process that runs the cluster holds a lock on this file.
 pub const LOCK_FILE: &str = "cluster.lock";
-/// That process also holds a lock on this file, until it has written the [`CLIENT_FILE`].
+/// That process also holds a lock on this file, until it has written the [`CLIENT_FILE`]. The file
+/// contains its process id.
 pub const STARTING_LOCK_FILE: &str = "starting.lock";
 
 /// Returns whether a cluster is starting in `dir`, and has not yet written its addresses.

@@ -424,12 +424,18 @@ async fn lock_cluster_folder(dir: &Path, is_read_only: bool) -> Result<FolderLoc
         // Try only once, because the lock holder may be the real cluster, which has just started.
         // The caller checks for that.
         let records_lock = wait_for_records_lock(dir, Duration::ZERO).await?;
+        slow_cluster::note_records_locked();
         return Ok(FolderLocks { locks: vec![records_lock], starting_lock: None });
     }
 
     let cluster_lock = wait_for_lock(dir, LOCK_FILE, LOCK_ATTEMPTS).await?;
     let cluster_lock = cluster_lock.ok_or_else(|| already_running_error(dir))?;
     let starting_lock = wait_for_lock(dir, STARTING_LOCK_FILE, LOCK_ATTEMPTS).await?;
+    // `cluster down` needs the process id to stop a cluster that hangs while starting.
+    let pid_file = dir.join(STARTING_LOCK_FILE);
+    std::fs::write(&pid_file, std::process::id().to_string())
+        .or_usage(format!("cannot write `{}`", pid_file.display()))?;
+
     let records_lock = wait_for_records_lock(dir, slow_cluster::timeout()?).await?;
     Ok(FolderLocks { locks: vec![cluster_lock, records_lock], starting_lock })
 }

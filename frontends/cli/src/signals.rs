@@ -69,6 +69,10 @@ pub fn exit_if_unhandled() {
     let Some(listeners) = api::lock(&NEWEST_LISTENERS).upgrade() else { return };
     let Ok(mut listeners) = listeners.try_lock() else { return };
     if has_signal_arrived(&mut listeners, &mut Context::from_waker(Waker::noop())) {
+        eprintln!(
+            "interrupted while waiting: the cluster may still apply the last request, so check \
+             before you repeat it"
+        );
         std::process::exit(EXIT_INTERRUPTED);
     }
 }

@@ -2,6 +2,7 @@
 
 use std::path::Path;
 use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use api::ExitClass;
@@ -20,6 +21,8 @@ const ANNOUNCE_DELAY: Duration = Duration::from_secs(2);
 /// The time between two progress lines.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+static IS_READING_RECORDS: AtomicBool = AtomicBool::new(false);
 
 /// Returns how long a command waits for a coordinator that is alive, but does not respond.
 pub fn timeout() -> Result<Duration> {
@@ -40,11 +43,17 @@ pub fn unlimited_patience() -> Patience {
     Patience { limit: Duration::MAX, on_wait: report_slow_request }
 }
 
+/// Notes that this process has locked the records of a stopped cluster. A starting cluster then
+/// waits for this process, which must therefore not wait for it in turn.
+pub fn note_records_locked() {
+    IS_READING_RECORDS.store(true, Ordering::Relaxed);
+}
+
 /// Blocks while a process has locked the cluster's folder, but has not yet written its addresses
 /// there. Until then, the folder describes no cluster, or the previous run.
 pub fn wait_while_starting(dir: &Path) -> Result<()> {
     let started_at = Instant::now();
-    while is_starting(dir) {
+    while is_starting(dir) && !IS_READING_RECORDS.load(Ordering::Relaxed) {
         let waited = started_at.elapsed();
         if waited > timeout()?.max(ANNOUNCE_DELAY) {
             let message = format!("the cluster in `{}` is still starting", dir.display());

@@ -9,10 +9,10 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
 use crate::args::GlobalArgs;
-use crate::context::{ClusterAccess, LOCK_FILE, cluster_dir, is_running};
+use crate::context::{ClusterAccess, LOCK_FILE, STARTING_LOCK_FILE, cluster_dir, is_running};
 use crate::embedded::STOPPING_FILE;
 use crate::error::{CliError, ErrorContext, Result};
-use crate::{output, slow_cluster, waiting};
+use crate::{output, waiting};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// A starting cluster of an earlier release writes its process id within this many polls.
@@ -60,7 +60,6 @@ pub async fn down(global: &GlobalArgs) -> Result<()> {
 /// Returns the id of the cluster's process, or `None` if the cluster is not running.
 async fn find_cluster_pid(global: &GlobalArgs, dir: &Path) -> Result<Option<Pid>> {
     for _ in 0..MAX_POLLS {
-        slow_cluster::wait_while_starting(dir)?;
         let access = ClusterAccess::read(dir);
         if !is_running(dir) {
             let is_multi_host =
@@ -74,9 +73,14 @@ async fn find_cluster_pid(global: &GlobalArgs, dir: &Path) -> Result<Option<Pid>
             return access.map(|_| None);
         }
 
-        // The recorded process id may be from an earlier run, and now belong to another process.
-        let pid = access.ok().and_then(|access| i32::try_from(access.pid).ok()).map(Pid::from_raw);
-        if let Some(pid) = pid.filter(|pid| holds_lock(dir, *pid)) {
+        let running_pid = access.ok().and_then(|access| i32::try_from(access.pid).ok());
+        let starting_pid = fs::read_to_string(dir.join(STARTING_LOCK_FILE))
+            .ok()
+            .and_then(|text| text.parse().ok());
+
+        // A recorded process id may be from an earlier run, and now belong to another process.
+        let mut pids = running_pid.into_iter().chain(starting_pid).map(Pid::from_raw);
+        if let Some(pid) = pids.find(|pid| holds_lock(dir, *pid)) {
             return Ok(Some(pid));
         }
         tokio::time::sleep(POLL_INTERVAL).await;

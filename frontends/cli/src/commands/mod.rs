@@ -456,7 +456,7 @@ pub async fn run(cli: Cli) -> Result<()> {
     // A new cluster from `cluster up` uses only its own settings.
     if global.config.is_some() || !matches!(cli.command, Command::Up(_)) {
         // Ignore errors here: the commands that need the cluster report them.
-        let _ = crate::context::ClusterAccess::find(global);
+        let _ = crate::context::ClusterAccess::find_without_waiting(global);
     }
 
     match cli.command {

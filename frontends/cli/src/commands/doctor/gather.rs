@@ -38,7 +38,7 @@ pub(super) async fn gather_facts(
     let mut store_error = None;
     let mut config_file = None;
 
-    match ClusterAccess::find(global)
+    match ClusterAccess::find_without_waiting(global)
         .and_then(|(access, store)| load_settings(global, access, store))
     {
         // No cluster was specified, and none exists in the default folder.
