@@ -31,7 +31,7 @@ use crate::transaction::{
     SUPPORTED_VERSIONS, Transaction, decode_from, encode_into, expect_end, expect_version,
 };
 
-/// Minimum number of request results retained for deduplication. Clients retry within seconds.
+/// Minimum number of request results retained for deduplication.
 pub const MIN_REMEMBERED_REQUESTS: usize = 10_000;
 
 /// Number of request results per segment. Clones of the records share segments, so a write after a

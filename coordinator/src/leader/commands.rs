@@ -538,7 +538,8 @@ fn check_late_repeat(
     if entry_count <= MAX_ENTRIES || records.request_outcome(request_id).is_some() {
         return Ok(());
     }
-    Err(Status::aborted(
+    // Clients react to `Aborted` by making their change again, under a new request id.
+    Err(Status::data_loss(
         "the request waited so long that the cluster cannot tell whether it was applied: check, \
          and run the command again if it was not",
     ))
@@ -576,7 +577,8 @@ mod tests {
         }
 
         let is_accepted = |id: &str, since| check_late_repeat(&records, id, since).is_ok();
-        assert!(!is_accepted("r1", Some(0)), "applied and forgotten");
+        let rejection = check_late_repeat(&records, "r1", Some(0)).expect_err("forgotten");
+        assert_eq!(rejection.code(), tonic::Code::DataLoss);
         assert!(is_accepted(&format!("r{last_index}"), Some(0)), "remembered");
         assert!(is_accepted("new", Some(last_index - 10)), "too recent to be forgotten");
         assert!(is_accepted("new", None), "a first attempt");

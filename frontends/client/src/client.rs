@@ -150,8 +150,8 @@ impl ClusterClient {
                 user: Some(self.caller().user.clone()),
             };
 
+            let commit_index = self.coordinators.recent_commit_index().await;
             let started_at = Instant::now();
-            let commit_index = self.coordinators.known_commit_index();
             let send_rpc = |mut rpc: Rpc<Channel>, mut request: Request<pb::ExecuteRequest>| async move {
                 // The cluster remembers only recent request ids. The index tells the leader whether
                 // it would still recognize this one.

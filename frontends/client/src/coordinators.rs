@@ -3,7 +3,7 @@
 //! request starts with the winner, so an unresponsive coordinator costs that delay only once.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -70,8 +70,8 @@ pub(crate) struct CoordinatorPool {
     pub(crate) caller: Arc<api::caller::Caller>,
     /// The index of the coordinator that responded most recently.
     preferred_index: Arc<AtomicUsize>,
-    /// The highest index of the Raft log that a coordinator has reported as committed.
-    commit_index: Arc<AtomicU64>,
+    /// The last index of the Raft log that a coordinator has reported as committed, and when.
+    commit_index: Arc<Mutex<Option<(u64, Instant)>>>,
     /// Without this, a request fails at its timeout even if the coordinators are only slow.
     pub(crate) patience: Option<Patience>,
 }
@@ -124,13 +124,20 @@ impl CoordinatorPool {
     pub(crate) async fn first_status(&self, request: pb::StatusRequest) -> Result<pb::StatusReply> {
         let send_rpc = async |mut rpc: Rpc<_>, request| rpc.status(request).await;
         let reply = self.call_hedged(request, send_rpc, STATUS_TIMEOUT, false).await?;
-        self.commit_index.fetch_max(reply.commit_index, Ordering::Relaxed);
+        *api::lock(&self.commit_index) = Some((reply.commit_index, Instant::now()));
         Ok(reply)
     }
 
-    /// Returns an index that the Raft log has already reached.
-    pub(crate) fn known_commit_index(&self) -> u64 {
-        self.commit_index.load(Ordering::Relaxed)
+    /// Returns an index that the Raft log has already reached. For a patient client it is a recent
+    /// one, because the leader rejects a late repeat that names a much older index.
+    pub(crate) async fn recent_commit_index(&self) -> u64 {
+        let last_report = || *api::lock(&self.commit_index);
+        let is_recent = last_report().is_some_and(|(_, time)| time.elapsed() < REQUEST_TIMEOUT);
+        if self.patience.is_some() && !is_recent {
+            // If this fails, the older index is still safe to use.
+            let _ = self.without_patience().first_status(pb::StatusRequest::default()).await;
+        }
+        last_report().map_or(0, |(index, _)| index)
     }
 
     /// Records the current members in `address_book`, and keeps it up to date.

@@ -102,6 +102,8 @@ impl ClientError {
                 }
             }
             Code::Unauthenticated | Code::PermissionDenied => Self::Denied(message),
+            // The leader no longer knows whether it has applied the request.
+            Code::DataLoss => Self::Unavailable(message),
             Code::NotFound => Self::NotFound(message),
             Code::AlreadyExists => Self::Exists(message),
             Code::FailedPrecondition | Code::Aborted => Self::Conflict(message),
