@@ -323,7 +323,7 @@ impl WorkingFolder {
                 if run_dir == self.run_dir {
                     result = Err(io::Error::other(message));
                 }
-                if matches!(missing_changes, MissingChanges::OnOtherHost { .. }) {
+                if !matches!(missing_changes, MissingChanges::Deleted { .. }) {
                     continue;
                 }
             } else if let Some(start) = start
@@ -434,6 +434,12 @@ fn missing_changes_message(id: &str, run_dir: &Path, missing_changes: &MissingCh
         MissingChanges::OnOtherHost { host, folder } => format!(
             "warning: the files that `{id}` wrote are still in `{}` on the host `{host}`; run the \
              cluster there to merge them, or copy them yourself and delete `{}`",
+            folder.display(),
+            run_dir.display()
+        ),
+        MissingChanges::Unreadable { folder, error } => format!(
+            "warning: cannot merge the files that `{id}` wrote to `{}`: {error}; the next run \
+             tries again, unless you delete `{}`",
             folder.display(),
             run_dir.display()
         ),

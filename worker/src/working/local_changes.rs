@@ -23,6 +23,7 @@ const HOST_FILE: &str = "host";
 pub(super) enum MissingChanges {
     OnOtherHost { host: String, folder: PathBuf },
     Deleted { folder: PathBuf },
+    Unreadable { folder: PathBuf, error: io::Error },
 }
 
 /// Gives a run a local folder if it needs one. Returns a lock to hold while the run lasts.
@@ -51,8 +52,9 @@ pub(super) fn find(run_dir: &Path) -> Option<PathBuf> {
 pub(super) fn find_missing(run_dir: &Path) -> Option<MissingChanges> {
     let folder = find(run_dir)?;
     // Trust the folder only if it is ours: once it is gone, anybody can take its name.
-    if open_own_folder(&folder).is_ok() && upper_dir(&folder).is_dir() {
-        return None;
+    let error = open_own_folder(&folder).and_then(|_| upper_dir(&folder).metadata()).err()?;
+    if error.kind() != io::ErrorKind::NotFound {
+        return Some(MissingChanges::Unreadable { folder, error });
     }
 
     let host = fs::read_to_string(run_dir.join(HOST_FILE)).unwrap_or_default();
