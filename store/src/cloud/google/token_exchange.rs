@@ -14,7 +14,7 @@ use object_store::CredentialProvider;
 use object_store::gcp::{GcpCredential, GoogleCloudStorageBuilder};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use reqwest::header::CONTENT_TYPE;
-use reqwest::{Client, RequestBuilder, Url, redirect};
+use reqwest::{Client, Method, RequestBuilder, Url, redirect};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::sync::Mutex;
@@ -146,17 +146,21 @@ impl TokenExchange {
         credentials.check().map_err(|problem| credentials_error(path, &problem))?;
         Ok(Some(Self { path: path.to_owned(), credentials, cached: Mutex::default() }))
     }
+}
 
-    async fn request_token(&self) -> Result<AccessToken, ExchangeError> {
-        let client = Client::builder()
-            .user_agent("cohort")
-            .redirect(redirect::Policy::none())
-            .connect_timeout(CONNECT_TIMEOUT)
-            .timeout(IDLE_TIMEOUT)
-            .build()
-            .map_err(|error| ExchangeError::Permanent(root_cause(&error)))?;
-        self.credentials.request_token(&client).await
-    }
+/// Starts a request. One without TLS goes to a local service, and carries secrets that a proxy must
+/// not see.
+fn new_request(method: Method, url: &str) -> Result<RequestBuilder, ExchangeError> {
+    let builder = Client::builder()
+        .user_agent("cohort")
+        .redirect(redirect::Policy::none())
+        .connect_timeout(CONNECT_TIMEOUT)
+        .timeout(IDLE_TIMEOUT);
+
+    let uses_tls = Url::parse(url).is_ok_and(|url| url.scheme() == "https");
+    let builder = if uses_tls { builder } else { builder.no_proxy() };
+    let client = builder.build().map_err(|error| ExchangeError::Permanent(root_cause(&error)))?;
+    Ok(client.request(method, url))
 }
 
 fn credentials_error(path: &str, problem: &str) -> StoreError {
@@ -175,7 +179,7 @@ impl CredentialProvider for TokenExchange {
             return Ok(to_credential(token.bearer.reveal()));
         }
 
-        let error = match self.request_token().await {
+        let error = match self.credentials.request_token().await {
             Ok(AccessToken { bearer, lifetime }) => {
                 let lifetime = lifetime.min(Duration::from_secs(DEFAULT_LIFETIME_SECONDS));
                 *cached = Some(CachedToken {
@@ -235,20 +239,19 @@ impl CredentialsFile {
         }
     }
 
-    async fn request_token(&self, client: &Client) -> Result<AccessToken, ExchangeError> {
+    async fn request_token(&self) -> Result<AccessToken, ExchangeError> {
         match self {
-            Self::ExternalAccount(account) => account.request_token(client).await,
+            Self::ExternalAccount(account) => account.request_token().await,
             Self::ImpersonatedServiceAccount {
                 service_account_impersonation_url: url,
                 source_credentials,
                 delegates,
             } => {
-                let source_token = Box::pin(source_credentials.request_token(client)).await?;
-                impersonate(client, url, &source_token, delegates, DEFAULT_LIFETIME_SECONDS).await
+                let source_token = Box::pin(source_credentials.request_token()).await?;
+                impersonate(url, &source_token, delegates, DEFAULT_LIFETIME_SECONDS).await
             }
             Self::ExternalAccountAuthorizedUser(login) => {
-                let request = client
-                    .post(login.token_url())
+                let request = new_request(Method::POST, login.token_url())?
                     .basic_auth(&login.client_id, Some(login.client_secret.reveal()));
                 post_token_form(request, &login.refresh_fields()).await
             }
@@ -256,7 +259,7 @@ impl CredentialsFile {
                 let mut fields = login.refresh_fields();
                 fields.push(("client_id", login.client_id.as_str()));
                 fields.push(("client_secret", login.client_secret.reveal()));
-                post_token_form(client.post(login.token_url()), &fields).await
+                post_token_form(new_request(Method::POST, login.token_url())?, &fields).await
             }
             Self::ServiceAccount { client_email, private_key_id, private_key } => {
                 let key = json!({
@@ -290,8 +293,8 @@ impl UserLogin {
 }
 
 impl ExternalAccount {
-    async fn request_token(&self, client: &Client) -> Result<AccessToken, ExchangeError> {
-        let subject_token = self.credential_source.read(client).await?;
+    async fn request_token(&self) -> Result<AccessToken, ExchangeError> {
+        let subject_token = self.credential_source.read().await?;
         let mut fields = vec![
             ("grant_type", "urn:ietf:params:oauth:grant-type:token-exchange"),
             ("audience", self.audience.as_str()),
@@ -303,7 +306,7 @@ impl ExternalAccount {
 
         // An OAuth client determines the billed project. Without one, the request must name it.
         let options = json!({ "userProject": self.workforce_pool_user_project }).to_string();
-        let mut request = client.post(&self.token_url);
+        let mut request = new_request(Method::POST, &self.token_url)?;
         if let Some(client_id) = &self.client_id {
             request =
                 request.basic_auth(client_id, self.client_secret.as_ref().map(Secret::reveal));
@@ -314,20 +317,20 @@ impl ExternalAccount {
         let token = post_token_form(request, &fields).await?;
         let Some(url) = &self.service_account_impersonation_url else { return Ok(token) };
         let seconds = self.service_account_impersonation.token_lifetime_seconds;
-        impersonate(client, url, &token, &[], seconds.unwrap_or(DEFAULT_LIFETIME_SECONDS)).await
+        impersonate(url, &token, &[], seconds.unwrap_or(DEFAULT_LIFETIME_SECONDS)).await
     }
 }
 
 impl SubjectTokenSource {
     /// Reads the current subject token. Its provider replaces it regularly.
-    async fn read(&self, client: &Client) -> Result<String, ExchangeError> {
+    async fn read(&self) -> Result<String, ExchangeError> {
         let text = if let Some(file) = &self.file {
             let path = file.clone();
             run_blocking(move || std::fs::read_to_string(path)).await.map_err(|error| {
                 ExchangeError::Permanent(format!("cannot read `{}`: {error}", file.display()))
             })?
         } else {
-            let mut request = client.get(self.url.as_deref().unwrap_or_default());
+            let mut request = new_request(Method::GET, self.url.as_deref().unwrap_or_default())?;
             for (name, value) in &self.headers {
                 request = request.header(name, value.reveal());
             }
@@ -381,7 +384,6 @@ async fn post_token_form(
 
 /// Exchanges the token of one identity for the token of a service account.
 async fn impersonate(
-    client: &Client,
     url: &str,
     source_token: &AccessToken,
     delegates: &[String],
@@ -391,7 +393,7 @@ async fn impersonate(
 
     let body =
         json!({ "delegates": delegates, "scope": [SCOPE], "lifetime": format!("{seconds}s") });
-    let request = client.post(url).bearer_auth(&source_token.bearer).json(&body);
+    let request = new_request(Method::POST, url)?.bearer_auth(&source_token.bearer).json(&body);
 
     // The response's `expireTime` is ignored, because this host's clock may differ from Google's.
     let response: Value = serde_json::from_str(&send(request, SERVICE).await?).unwrap_or_default();
