@@ -224,7 +224,6 @@ name=$1
 shift
 services=("$@")
 incoming=$PWD
-trap 'rm -rf "$incoming"' EXIT
 # Fails if this host has another processor or an older glibc.
 ./cluster --version >/dev/null
 
@@ -260,6 +259,7 @@ if [ "$(id -u)" = 0 ]; then
     if [ "$folder" != . ]; then working_dir+=/$folder; fi
     # SELinux does not let a system service start a program in a home.
     program=/usr/local/bin/cluster
+    if [ -e "$program" ] && ! cmp -s cluster "$program"; then echo "$name: replacing $program" >&2; fi
     if ! { install -D -m 755 cluster "$program.new" && mv -f "$program.new" "$program"; }; then
         echo "$name: cannot write $program, so the services use $PWD/cluster" >&2
         program=$PWD/cluster
@@ -291,7 +291,7 @@ systemctl "$user" enable --quiet "${services[@]}"
 systemctl "$user" restart "${services[@]}"
 if [ "${WAIT:-}" ]; then
     echo "waiting for the coordinators to elect a leader" >&2
-    until ./cluster --config host.toml workers >/dev/null 2>&1; do
+    until COHORT_COORDINATOR_TIMEOUT=0s ./cluster --config host.toml workers >/dev/null 2>&1; do
         if ((SECONDS > 180)); then
             echo "the cluster does not respond: see \`journalctl $user -u cohort@coordinator\` on the first hosts" >&2
             echo "only if the earlier coordinators and their disks are gone for good: launch from an empty folder" >&2
@@ -337,9 +337,12 @@ for host; do
         secrets=(--transform 's/^worker-.*\.token$/token/;s/^worker-.*\./host./' "worker-$name".{token,pem,key})
     fi
     incoming=cohort/.incoming-$name
+    install="cd $incoming && tar -xzp --no-same-owner && WAIT=$wait APPARMOR=$apparmor bash install.sh $name $services"
+    # NFS cannot delete the folder while the script is open, so the script cannot do that itself.
+    remote_command="sh -c 'mkdir -p $incoming && ($install); status=\$?; rm -rf $incoming; exit \$status'"
     # shellcheck disable=SC2029
     tar -C "$dir" -I 'gzip -1' -c cluster cohort@.service install.sh start.sh host.toml ca.pem s3-ca.pem "${secrets[@]}" |
-        ssh -- "$host" "mkdir -p $incoming && cd $incoming && tar -xzp --no-same-owner && WAIT=$wait APPARMOR=$apparmor bash install.sh $name $services"
+        ssh -- "$host" "$remote_command"
     echo "$host: $services"
 done
 echo "$members" >"$dir/members"
