@@ -19,6 +19,9 @@ OPT_ML_COMMAND = (
 # The commands of the cells that a kernel may forbid.
 COMMANDS = {"image": IMAGE_COMMAND, "opt-ml": OPT_ML_COMMAND}
 
+# The SHA-256 of an undisturbed job's weights, by number of steps. All rows must agree on it.
+reference_digests: dict[int, str] = {}
+
 
 def submit_args(name: str, steps: int, ranks: int) -> list[str]:
     settings = [f"name={name}", f"stop.max_steps={steps}", f"resources.ranks={ranks}"]
@@ -47,14 +50,18 @@ def train_with_kill(cluster: GuestCluster, steps: int) -> Any:
 
 def job(cluster: GuestCluster, _: Row) -> str:
     # A fast host finishes a short job before the kill arrives.
-    for steps in (100, 1000, 10000):
+    for steps in (20, 200, 2000, 20000):
         killed = train_with_kill(cluster, steps)
         if killed["restarts"] > 0:
             break
     assert killed["restarts"] > 0, f"no rank was killed: {killed}"
 
-    reference = cluster.run_json(*submit_args("reference", steps, ranks=1))
-    assert killed["sha256"] == reference["sha256"], (killed, reference)
+    if steps not in reference_digests:
+        reference = cluster.run_json(*submit_args("reference", steps, ranks=1))
+        reference_digests[steps] = reference["sha256"]
+    assert killed["sha256"] == reference_digests[steps], (killed, reference_digests)
+
+    cluster.trained_model = f"killed-{steps}:1"
     return f"{steps} steps with a killed rank give the weights of an undisturbed run"
 
 
@@ -95,16 +102,19 @@ def tuning(cluster: GuestCluster, row: Row) -> str:
 
 
 def endpoint(cluster: GuestCluster, _: Row) -> str:
-    cluster.run(*submit_args("served", steps=10, ranks=1))
-    cluster.run("export", "served", "--output=served-model")
-    expected = cluster.run_json("predict", "./served-model", "--input=sample.json")
+    if not cluster.trained_model:
+        cluster.run(*submit_args("served", steps=5, ranks=1))
+        cluster.trained_model = "served:1"
 
-    cluster.run("deploy", "served", "--name=digits")
+    # Given a model instead of an endpoint, the CLI computes the prediction itself.
+    expected = cluster.run_json("predict", cluster.trained_model, "--input=sample.json")
+
+    cluster.run("deploy", cluster.trained_model, "--name=digits")
     response = cluster.run_json("predict", "digits", "--input=sample.json")
     cluster.run("stop", "digits")
 
     assert response["probabilities"] == expected["probabilities"], (response, expected)
-    return "the endpoint returns the probabilities of the exported model"
+    return "the endpoint returns the same probabilities as the model in the CLI"
 
 
 def limits(cluster: GuestCluster, _: Row) -> str:

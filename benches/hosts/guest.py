@@ -2,6 +2,7 @@
 
 import contextlib
 import os
+import re
 import select
 import shlex
 import shutil
@@ -32,11 +33,23 @@ KERNEL_ARGUMENTS = (
 )
 
 
+def kernel_arguments(clock_slowdown: int) -> str:
+    if clock_slowdown == 1:
+        return KERNEL_ARGUMENTS
+
+    # The guest counts the host's CPU cycles, and is told that more of them make a second.
+    [mhz, *_] = re.findall(r"cpu MHz\s*: (\d+)", Path("/proc/cpuinfo").read_text())
+    return f"{KERNEL_ARGUMENTS} clocksource=tsc tsc_early_khz={int(mhz) * 1000 * clock_slowdown}"
+
+
 class Guest:
     """A virtual machine whose disk forgets all changes when it stops.
 
     A `with` block boots it, or resumes the guest of the same `name` if one is up. At the end of the
     block it stops. With `keep` it pauses instead, so that the next run saves the boot.
+
+    With `clock_slowdown`, the guest's clock runs that many times slower from its boot on. On a busy
+    host, timers and heartbeats otherwise use up most of the emulated CPUs' time.
     """
 
     def __init__(
@@ -46,11 +59,13 @@ class Guest:
         memory_mib: int = 4096,
         cpus: int = 2,
         keep: bool = False,
+        clock_slowdown: int = 1,
     ) -> None:
         self.packages = packages
         self.memory_mib = memory_mib
         self.cpus = cpus
         self.keep = keep
+        self.clock_slowdown = clock_slowdown
         self.folder = CACHE / "guests" / name
         self.share = self.folder / "share"
 
@@ -108,7 +123,7 @@ class Guest:
             ("-m", str(self.memory_mib)),
             ("-kernel", f"{image}/kernel"),
             ("-initrd", f"{image}/initramfs"),
-            ("-append", KERNEL_ARGUMENTS),
+            ("-append", kernel_arguments(self.clock_slowdown)),
             ("-drive", f"file={image}/disk,format=raw,if=virtio,snapshot=on"),
             ("-virtfs", f"local,path={self.share},mount_tag=share,security_model=none"),
             ("-netdev", f"user,id=net,restrict=on,hostfwd=tcp:127.0.0.1:{port}-:22"),

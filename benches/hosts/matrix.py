@@ -1,6 +1,6 @@
 """Runs Cohort's workloads on several kinds of host, in a QEMU guest without an outside network.
 
-Usage: python3 benches/hosts/matrix.py CLUSTER [--rows ROW...] [--cells CELL...] [--json] [--keep]
+Usage: python3 benches/hosts/matrix.py CLUSTER [--rows ROW...] [--cells CELL...] [OPTIONS]
 
 The first run builds the guest in ~/.cache/cohort-hosts, which needs root, mmdebstrap and Debian's
 package archive. CLUSTER must run on Debian 12 for x86-64. The exit code is 1 if a cell fails.
@@ -23,7 +23,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 from hosts import kubernetes
 from hosts.cells import CELLS, refusal
 from hosts.guest import Guest
-from hosts.rows import ROWS, GuestCluster, install
+from hosts.rows import ROWS, GuestCluster, install, print_journal
 
 KUBERNETES = "kubernetes"
 
@@ -71,6 +71,12 @@ class Report:
 
 
 def run_row(guest: Guest, name: str, cells: list[str], report: Report) -> None:
+    def check(cell: str, step: Callable[[], str], success: str = "passed") -> bool:
+        has_passed = report.check(name, cell, step, success)
+        if not has_passed:
+            print_journal(guest)
+        return has_passed
+
     row = ROWS[name]
     with contextlib.ExitStack() as stack:
         cluster: GuestCluster
@@ -80,14 +86,14 @@ def run_row(guest: Guest, name: str, cells: list[str], report: Report) -> None:
             cluster = stack.enter_context(row.start(guest))
             return "the cluster is up"
 
-        if not report.check(name, "start", start):
+        if not check("start", start):
             return
 
         for cell in cells:
             if cell in row.forbidden:
-                report.check(name, cell, functools.partial(refusal, cluster, cell), "refused")
+                check(cell, functools.partial(refusal, cluster, cell), "refused")
             elif cell != "limits" or row.has_cgroups:
-                report.check(name, cell, functools.partial(CELLS[cell], cluster, row))
+                check(cell, functools.partial(CELLS[cell], cluster, row))
 
 
 def main() -> None:
@@ -100,6 +106,14 @@ def main() -> None:
     parser.add_argument("--cells", nargs="+", choices=CELLS, default=list(CELLS))
     parser.add_argument("--json", action="store_true", help="print the results as JSON")
     parser.add_argument("--keep", action="store_true", help="pause the guest for the next run")
+    parser.add_argument(
+        "--clock-slowdown",
+        type=int,
+        choices=range(1, 11),
+        default=1,
+        metavar="FACTOR",
+        help="slow the clock of a newly booted guest, which saves CPU time on a busy host",
+    )
     args = parser.parse_args()
     if not args.cluster.is_file():
         parser.error(f"{args.cluster} is not a file: expected the `cluster` binary")
@@ -107,7 +121,7 @@ def main() -> None:
     report = Report()
     host_rows = [row for row in ROWS if row in args.rows]
     if host_rows:
-        with Guest("matrix", keep=args.keep) as guest:
+        with Guest("matrix", keep=args.keep, clock_slowdown=args.clock_slowdown) as guest:
             install(guest, args.cluster)
             for row in host_rows:
                 run_row(guest, row, args.cells, report)

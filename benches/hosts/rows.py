@@ -30,6 +30,7 @@ class GuestCluster(Cluster):
         self.guest = guest
         self.user = user
         self.env = {}
+        self.trained_model = ""
         guest.run(f"cp -R {WORKLOADS} {folder}", user)
 
     def in_folder(self, script: str) -> str:
@@ -44,12 +45,18 @@ class GuestCluster(Cluster):
         return self.guest.try_run(script, self.user, **run_options)
 
     def stream(self, *args: str) -> subprocess.Popen[str]:
-        """Starts a CLI command, whose JSON lines the caller reads as they arrive."""
+        """Starts a CLI command, whose JSON lines the caller reads. It logs to the journal."""
         script = self.in_folder(shlex.join([*self.base_command, "--json", *args]))
-        command = self.guest.ssh_command(script, self.user)
+        command = self.guest.ssh_command(f"{script} 2> >(systemd-cat -t cluster)", self.user)
         return subprocess.Popen(
             command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, text=True
         )
+
+
+def print_journal(guest: Guest) -> None:
+    """Prints the end of the guest's journal, which has the logs of every row's servers."""
+    journal = guest.try_run("journalctl --lines=500 | grep -v 'busy CPU' | tail -n 40")
+    print(journal.stdout, file=sys.stderr)
 
 
 @dataclass(frozen=True)

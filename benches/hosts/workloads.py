@@ -16,8 +16,8 @@ algorithm = "image-classification"
 seed = 1
 channels.train.uri = "file://train.csv.gz"
 hyperparameters = { width = 4, stages = 1, blocks = 1, learning_rate = 0.01 }
-batch = { global = 16, lanes = 2 }
-checkpoint.every_steps = 20
+batch = { global = 8, lanes = 2 }
+checkpoint.every_steps = 10
 """
 
 PACKAGES_SCRIPT = """\
