@@ -9,6 +9,7 @@ use std::os::unix::ffi::OsStringExt;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
+use std::time::{Duration, Instant};
 use std::{fs, io};
 
 use api::protocol::environment::PRIVATE_WRITES_DIR;
@@ -22,6 +23,13 @@ use nix::unistd::{ForkResult, fork, getgid, getuid, pivot_root};
 
 use super::mount_helper::{self, MountRequest};
 use super::{mount_access, warm};
+
+/// A joined thread is normally gone within microseconds. This limit is for an overloaded host.
+const THREAD_EXIT_TIMEOUT: Duration = Duration::from_secs(5);
+/// The errors with which a host refuses user namespaces: by a policy, by a limit, or because its
+/// kernel has none.
+const REFUSALS: [Errno; 6] =
+    [Errno::EPERM, Errno::EACCES, Errno::ENOSPC, Errno::EUSERS, Errno::EINVAL, Errno::ENOSYS];
 
 /// Moves this process into its own mount namespace, at most once. If the host does not allow that,
 /// the process is left unchanged.
@@ -61,7 +69,7 @@ pub(crate) fn try_in_child(attempt: fn() -> Result<(), Errno>) -> Result<(), Err
 
 /// Moves this process into its own mount namespace. An unprivileged user also needs a user
 /// namespace for that. `mapped_ids` is the uid and gid that the program sees as its own. A process
-/// that can mount but gets no user namespace keeps its IDs.
+/// that can mount keeps its IDs if the host refuses it a user namespace.
 pub(super) fn enter(mapped_ids: Option<(u32, u32)>) -> Result<(), Errno> {
     // The helper mounts in the jail's namespace, which is this process's own.
     if mount_helper::active().is_some() {
@@ -72,6 +80,7 @@ pub(super) fn enter(mapped_ids: Option<(u32, u32)>) -> Result<(), Errno> {
 
     // If this fails, the process is unchanged, and at worst starts cold.
     let has_joined_server = warm::open_server_namespace()
+        .filter(|_| wait_for_other_threads().is_ok())
         .is_some_and(|namespace| setns(namespace, CloneFlags::CLONE_NEWUSER).is_ok());
 
     let (user, group) = current_ids();
@@ -83,6 +92,7 @@ pub(super) fn enter(mapped_ids: Option<(u32, u32)>) -> Result<(), Errno> {
         };
 
     if needs_user_namespace {
+        wait_for_other_threads()?;
         match enter_new_user_namespace() {
             Ok(()) => {
                 let write = |name: &str, text: String| {
@@ -93,11 +103,28 @@ pub(super) fn enter(mapped_ids: Option<(u32, u32)>) -> Result<(), Errno> {
                 write("gid_map", format!("{mapped_group} {group} 1"))?;
                 unshare(CloneFlags::CLONE_NEWNS)?;
             }
-            Err(error) => unshare(CloneFlags::CLONE_NEWNS).map_err(|_| error)?,
+            Err(error) if REFUSALS.contains(&error) => {
+                unshare(CloneFlags::CLONE_NEWNS).map_err(|_| error)?;
+            }
+            Err(error) => return Err(error),
         }
     }
 
     stop_propagation_to_host()
+}
+
+/// Waits until this process has one thread, as entering a user namespace requires. The kernel still
+/// counts a thread for a moment after it has been joined.
+fn wait_for_other_threads() -> Result<(), Errno> {
+    let deadline = Instant::now() + THREAD_EXIT_TIMEOUT;
+    // With this flag, the call changes nothing, and fails while there are other threads.
+    while unshare(CloneFlags::CLONE_THREAD) == Err(Errno::EINVAL) {
+        if Instant::now() >= deadline {
+            return Err(Errno::EINVAL);
+        }
+        std::thread::sleep(Duration::from_millis(1));
+    }
+    Ok(())
 }
 
 /// Returns this process's uid and gid.
