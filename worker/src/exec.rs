@@ -15,7 +15,7 @@ mod growth;
 mod image;
 mod model;
 mod module;
-mod mount_access;
+pub(crate) mod mount_access;
 mod mount_helper;
 mod mpi;
 pub(crate) mod namespace;
@@ -58,6 +58,7 @@ pub(crate) use channels::create_fuse_mount;
 pub use channels::serve_channels;
 pub(crate) use confinement::{ClientConfig, Confinement};
 pub(crate) use container::Container;
+use container::LoadedImage;
 pub(crate) use image::Image;
 pub(crate) use model::StoredModel;
 pub(crate) use module::BuiltinModule;
@@ -280,7 +281,11 @@ trait ExecSteps {
     fn start(&self) -> Result<Infallible, ExecError>;
     fn fetch(&self) -> Result<FetchedInputs, ExecError>;
     fn read_original_packages(&self) -> Option<PackageVersions>;
-    fn prepare_command(&self, inputs: &FetchedInputs) -> Result<(String, Command), ExecError>;
+    fn prepare_command(
+        &self,
+        inputs: &FetchedInputs,
+        preloaded_image: Option<LoadedImage>,
+    ) -> Result<(String, Command), ExecError>;
 }
 
 impl ExecSteps for ExecPlan {
@@ -311,6 +316,8 @@ impl ExecSteps for ExecPlan {
         if let Some(client) = &self.client {
             client.write().map_err(file_error(&client.folder))?;
         }
+
+        let preloaded_image = self.container.as_ref().map_or(Ok(None), Container::preload)?;
         if let Some(working_folder) = &self.working_overlay {
             working_folder.enter().map_err(ExecError::Working)?;
         }
@@ -328,7 +335,7 @@ impl ExecSteps for ExecPlan {
             .transpose()
             .map_err(ExecError::Network)?;
         mount_helper::activate();
-        let (program, mut command) = self.prepare_command(&inputs)?;
+        let (program, mut command) = self.prepare_command(&inputs, preloaded_image)?;
         let error = match &self.replica {
             Some(replica) => replica.run(command, host_listener),
             None => {
@@ -371,7 +378,11 @@ impl ExecSteps for ExecPlan {
         })
     }
 
-    fn prepare_command(&self, inputs: &FetchedInputs) -> Result<(String, Command), ExecError> {
+    fn prepare_command(
+        &self,
+        inputs: &FetchedInputs,
+        preloaded_image: Option<LoadedImage>,
+    ) -> Result<(String, Command), ExecError> {
         let channels = &inputs.readable_channels();
         let original_packages = inputs.previous_packages.as_ref();
         let mut environment = BTreeMap::<String, OsString>::new();
@@ -443,7 +454,7 @@ impl ExecSteps for ExecPlan {
             let local_changes = self.working_overlay.as_ref().and_then(|it| it.local_changes_dir());
             let mounted_paths =
                 data_paths.chain(&self.models).chain(&package).chain(&local_changes);
-            let container_state = container.enter(&argv, mounted_paths)?;
+            let container_state = container.enter(preloaded_image, &argv, mounted_paths)?;
             // Make Cohort's Python package read-only, because programs outside the image run the
             // same files.
             let _ = package.as_deref().map(namespace::make_read_only);

@@ -21,11 +21,11 @@ use serde::{Deserialize, Serialize};
 
 pub(crate) use self::deletion::force_remove_dir;
 use super::driver::{DEVICE_VARIABLES, NvidiaDriver};
-use super::image::Image;
+use super::image::{Image, UnpackedImage};
 use super::namespace::{self, bind_mount, to_errno};
 use super::start::{CODE_DIR, StartMode, copy_over, find_program};
 use super::user::ImageUser;
-use super::{ExecError, file_error, mount_helper, subprocess};
+use super::{ExecError, file_error, mount_access, mount_helper, subprocess};
 use crate::host::capabilities::remedy;
 use crate::host::network::NCCL_CUMEM_HOST_ENABLE;
 use crate::host::overlay_disk::explain_unsupported;
@@ -61,18 +61,43 @@ pub(super) struct ContainerLaunch {
     pub(super) image: String,
 }
 
+/// An image on this host's disk, and the user that it names.
+pub(super) struct LoadedImage {
+    image: UnpackedImage,
+    user: ImageUser,
+}
+
 impl Container {
+    /// Loads the image before any other step mounts, if a root worker has prepared the user
+    /// namespace. The host may refuse a second one, so the first must map the image's user.
+    pub(super) fn preload(&self) -> Result<Option<LoadedImage>, ExecError> {
+        if mount_access::user_namespace().is_none() {
+            return Ok(None);
+        }
+
+        let loaded = self.load()?;
+        namespace::plan_ids(loaded.user.ids);
+        Ok(Some(loaded))
+    }
+
+    fn load(&self) -> Result<LoadedImage, ExecError> {
+        let image = self.image.unpack()?;
+        let user = image.config.user.as_deref().unwrap_or_default();
+        let user = ImageUser::find(&image.files, user)
+            .map_err(|problem| ExecError::Image { image: self.image.name.clone(), problem })?;
+        Ok(LoadedImage { image, user })
+    }
+
     /// Switches this process's root to the image, keeping `data_paths` visible.
     pub(super) fn enter<'a>(
         &'a self,
+        preloaded: Option<LoadedImage>,
         argv: &[String],
         data_paths: impl Iterator<Item = &'a PathBuf>,
     ) -> Result<ContainerLaunch, ExecError> {
         let current_dir = std::env::current_dir().map_err(file_error(Path::new(".")))?;
-        let image = self.image.unpack()?;
+        let LoadedImage { image, user } = preloaded.map_or_else(|| self.load(), Ok)?;
         let image_error = |problem| ExecError::Image { image: self.image.name.clone(), problem };
-        let user = image.config.user.as_deref().unwrap_or_default();
-        let user = ImageUser::find(&image.files, user).map_err(image_error)?;
 
         force_remove_dir(&self.overlay_folder).map_err(file_error(&self.overlay_folder))?;
         let driver = NvidiaDriver::find();
@@ -169,15 +194,31 @@ impl Container {
         let root = self.overlay_folder.join("root");
         fs::create_dir_all(&root).map_err(|error| format!("cannot create its folders: {error}"))?;
 
+        let copy = || copy_image(files, &root).map_err(|error| format!("cannot copy it: {error}"));
         if mount_helper::active().is_some() {
             eprintln!("cluster: this host has no user namespaces, so the image is copied");
-            copy_image(files, &root).map_err(|error| format!("cannot copy it: {error}"))?;
-        } else {
-            namespace::overlay(files, &self.overlay_folder, &root).map_err(|error| {
+            copy()?;
+            return Ok(root);
+        }
+
+        match namespace::overlay(files, &self.overlay_folder, &root) {
+            Ok(()) => {}
+            // The worker's probe has mounted an overlay as root. Before Linux 5.11, a project's
+            // user cannot.
+            Err(Errno::EPERM | Errno::EACCES) if mount_access::user_namespace().is_some() => {
+                eprintln!(
+                    "cluster: this host allows no overlays in user namespaces, so the image is copied"
+                );
+                copy()?;
+                // Only a mount point can become the root folder.
+                bind_mount(&root, &root)
+                    .map_err(|error| format!("cannot mount its copy: {error}"))?;
+            }
+            Err(error) => {
                 let problem = explain_unsupported(&self.overlay_folder)
                     .unwrap_or_else(|| format!("{error}; {}", remedy(Capability::Overlays)));
-                format!("cannot mount an overlay: {problem}")
-            })?;
+                return Err(format!("cannot mount an overlay: {problem}"));
+            }
         }
         Ok(root)
     }
@@ -221,7 +262,7 @@ impl Container {
         }
 
         namespace::hide_old_root(old_root).map_err(in_step("hide the host's files"))?;
-        // The old root's mount point is empty now.
+        // This fails with the mount helper, which only covers the old root with an empty folder.
         let _ = fs::remove_dir(old_root);
         Ok(())
     }

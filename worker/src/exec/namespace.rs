@@ -31,6 +31,13 @@ const THREAD_EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 const REFUSALS: [Errno; 6] =
     [Errno::EPERM, Errno::EACCES, Errno::ENOSPC, Errno::EUSERS, Errno::EINVAL, Errno::ENOSYS];
 
+static PLANNED_IDS: OnceLock<(u32, u32)> = OnceLock::new();
+
+/// Makes [`ensure_entered`] map this process to the uid and gid that its program will need.
+pub(super) fn plan_ids(ids: (u32, u32)) {
+    PLANNED_IDS.get_or_init(|| ids);
+}
+
 /// Moves this process into its own mount namespace, at most once. If the host does not allow that,
 /// the process is left unchanged.
 pub(crate) fn ensure_entered() -> Result<(), Errno> {
@@ -46,7 +53,7 @@ pub(crate) fn ensure_entered() -> Result<(), Errno> {
         if mount_access::user_namespace().is_none() {
             try_in_child(|| enter(None))?;
         }
-        enter(None)
+        enter(PLANNED_IDS.get().copied())
     })
 }
 

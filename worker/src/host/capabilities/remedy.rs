@@ -11,12 +11,14 @@ use std::path::Path;
 use api::protocol::capabilities::Capability;
 use nix::unistd::geteuid;
 
+use crate::exec::{mount_access, namespace};
 use crate::host::cgroup::{self, Launcher};
 
 /// The settings that decide why a capability is missing.
 #[derive(Clone, Debug)]
 pub(super) struct HostSettings {
     launcher: Launcher,
+    /// Whether the worker is root, even if this process is a project's or an image's user.
     is_root: bool,
     /// The `cluster` program's path, quoted for a shell.
     program: String,
@@ -53,10 +55,11 @@ impl HostSettings {
         let program = program.to_string_lossy();
         let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
         let limits = [USER_LIMIT, MOUNT_LIMIT, NETWORK_LIMIT];
+        let is_root_on_host = geteuid().is_root() && namespace::is_real_root();
 
         Self {
             launcher: Launcher::detect(),
-            is_root: geteuid().is_root(),
+            is_root: is_root_on_host || mount_access::is_prepared_by_root(),
             program: shlex::try_quote(&program).map_or_else(|_| "cluster".into(), String::from),
             has_apparmor_restriction: sysctl_is(
                 "kernel.apparmor_restrict_unprivileged_userns",
