@@ -406,8 +406,11 @@ impl ExecSteps for ExecPlan {
                 container::force_remove_dir(folder).map_err(file_error(folder))?;
             }
         }
-        let opt_ml =
-            self.opt_ml.as_ref().map(|opt_ml| opt_ml.prepare(&argv, inputs)).transpose()?;
+        let opt_ml = self
+            .opt_ml
+            .as_ref()
+            .map(|opt_ml| opt_ml.prepare(&argv, inputs, self.container.is_some()))
+            .transpose()?;
         if let Some((models, opt_ml)) = self.models.as_ref().zip(self.opt_ml.as_ref()) {
             let link = opt_ml.folder.join("models");
             std::os::unix::fs::symlink(models, &link).map_err(file_error(&link))?;

@@ -27,7 +27,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use self::data::DataChannel;
-use self::mounts::OverlayMount;
+use self::mounts::{MountError, OverlayMount};
 use super::channels::{FileOrder, FileShard, PipeSource, start_pipe_writer};
 use super::namespace::{self, bind_mount};
 use super::{
@@ -121,6 +121,7 @@ impl OptMlSpec {
         &'a self,
         argv: &[String],
         inputs: &'a FetchedInputs,
+        is_in_container: bool,
     ) -> Result<PreparedOptMl<'a>, ExecError> {
         let channels = &inputs.channels;
         let hyperparameters = self
@@ -131,8 +132,9 @@ impl OptMlSpec {
 
         let mut channel_overlays = Vec::new();
         for (name, source) in channels {
-            channel_overlays
-                .extend(self.provide_channel(name, inputs).map_err(file_error(source))?);
+            channel_overlays.extend(
+                self.provide_channel(name, inputs, is_in_container).map_err(file_error(source))?,
+            );
         }
         Ok(PreparedOptMl { spec: self, hyperparameters, channels, layers: channel_overlays })
     }
@@ -183,6 +185,7 @@ impl OptMlSpec {
         &self,
         name: &str,
         inputs: &FetchedInputs,
+        is_in_container: bool,
     ) -> io::Result<Option<OverlayMount>> {
         let source = &inputs.channels[name];
         let relative_path = self.channel_path(name);
@@ -195,6 +198,8 @@ impl OptMlSpec {
             destination: self.folder.join(&relative_path),
             changes_dir: self.changes_dir.join("data").join(name),
             order,
+            // The helper has no overlay to retarget them, and an image hides their targets.
+            copies_escaping_links: is_in_container && mount_helper::active().is_some(),
         };
 
         if self.pipe_channels.contains(name) {
@@ -295,12 +300,16 @@ impl PreparedOptMl<'_> {
             Ok(()) => String::new(),
             Err(_) => format!("; {}", remedy(Capability::Mounts)),
         };
-        let mount_result =
-            namespace_result.and_then(|()| mounts::mount_opt_ml(&spec.folder, is_in_container));
+        let mount_result = namespace_result
+            .map_err(MountError::Refused)
+            .and_then(|()| mounts::mount_opt_ml(&spec.folder, is_in_container));
         let mount_result = mount_result
-            .and_then(|()| bind_mount(&spec.changes_dir.join("hosts"), Path::new(HOSTS_FILE)));
+            .and_then(|()| Ok(bind_mount(&spec.changes_dir.join("hosts"), Path::new(HOSTS_FILE))?));
         let base_dir = match mount_result {
             Ok(()) => Path::new(OPT_ML),
+            Err(error @ MountError::IncompleteOpt(_)) => {
+                return Err(file_error(Path::new(OPT_ML))(io::Error::other(error)));
+            }
             // Without `/opt/ml`, the job's output would be lost.
             Err(error) if spec.processing.is_some() || is_in_container => {
                 let error = io::Error::other(format!("{error}{advice}"));

@@ -23,6 +23,8 @@ pub(super) struct DataChannel<'a> {
     /// Holds this process's private files for the channel.
     pub(super) changes_dir: PathBuf,
     pub(super) order: FileOrder,
+    /// Whether to copy a folder of any size if it has symlinks to files outside it.
+    pub(super) copies_escaping_links: bool,
 }
 
 /// Files and folders, by their relative paths. Links are followed.
@@ -89,10 +91,13 @@ impl DataChannel<'_> {
             OverlayMount::new(source, self.destination.clone(), self.changes_dir.clone())
         };
         let whole_folder_overlay = || {
-            Ok(Some(OverlayMount {
-                retargeted_links: find_escaping_links(root),
-                ..overlay_of(root)
-            }))
+            let retargeted_links = find_escaping_links(root);
+            if self.copies_escaping_links && !retargeted_links.is_empty() {
+                let entries = self.list_entries(usize::MAX)?;
+                let paths = Vec::from_iter(entries.into_iter().map(|(path, _)| path));
+                return copy_entries(root, &paths, &self.destination).map(|()| None);
+            }
+            Ok(Some(OverlayMount { retargeted_links, ..overlay_of(root) }))
         };
 
         let can_mount_whole = is_folder && self.order.shard.is_none() && !must_copy;

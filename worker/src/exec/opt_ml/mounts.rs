@@ -58,12 +58,20 @@ impl OverlayMount {
                     "cluster: {} is read-only: overlay mounts are unavailable ({error})",
                     path.display()
                 );
+                // In a bind mount, links that leave the folder would dangle.
+                if !self.retargeted_links.is_empty() {
+                    return self.link_to_source();
+                }
                 bind_mount(&self.source, &self.destination)?;
                 Ok(namespace::make_read_only(&self.destination)?)
             }
-            (None, None) => fs::remove_dir(&self.destination)
-                .and_then(|()| symlink(&self.source, &self.destination)),
+            (None, None) => self.link_to_source(),
         }
+    }
+
+    fn link_to_source(&self) -> io::Result<()> {
+        fs::remove_dir(&self.destination)?;
+        symlink(&self.source, &self.destination)
     }
 
     fn mount_overlay(&self, spec: &OptMlSpec) -> io::Result<()> {
@@ -97,12 +105,23 @@ impl OverlayMount {
     }
 }
 
+/// Why a process has no `/opt/ml`.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum MountError {
+    /// The process still sees the host's files.
+    #[error(transparent)]
+    Refused(#[from] Errno),
+    /// The attempt could not be undone, so the program must not start.
+    #[error("{0}, and part of /opt would stay hidden; create the folder {OPT_ML} on this host")]
+    IncompleteOpt(Errno),
+}
+
 /// Mounts a folder at `/opt/ml` for this process and its children only.
-pub(super) fn mount_opt_ml(folder: &Path, is_in_container: bool) -> Result<(), Errno> {
+pub(super) fn mount_opt_ml(folder: &Path, is_in_container: bool) -> Result<(), MountError> {
     if !is_in_container && !Path::new(OPT_ML).is_dir() {
         create_opt_ml()?;
     }
-    bind_mount(folder, Path::new(OPT_ML))
+    Ok(bind_mount(folder, Path::new(OPT_ML))?)
 }
 
 /// Bind-mounts the entries of `source` that `destination` lacks, recursively. Adds nothing to
@@ -136,7 +155,7 @@ pub(super) fn merge_missing_entries(
 
 /// Creates an empty `/opt/ml` without writing to disk, by mounting a tmpfs over `/opt` and binding
 /// the original entries into it.
-fn create_opt_ml() -> Result<(), Errno> {
+fn create_opt_ml() -> Result<(), MountError> {
     let opt = Path::new("/opt");
     let original_opt = File::open(opt).map_err(to_errno)?;
     namespace::mount_tmpfs(opt, 0o755)?;
@@ -144,8 +163,9 @@ fn create_opt_ml() -> Result<(), Errno> {
     let original_path = fd_path(&original_opt);
     let merge_result =
         fs::create_dir(OPT_ML).and_then(|()| merge_missing_entries(&original_path, opt, &[]));
-    // Undo the mount rather than leave `/opt` incomplete.
-    merge_result.map_err(to_errno).inspect_err(|_| {
-        let _ = umount2(opt, MntFlags::MNT_DETACH);
+    // Undo the mount rather than leave `/opt` incomplete. The mount helper cannot do that.
+    merge_result.map_err(to_errno).map_err(|error| match umount2(opt, MntFlags::MNT_DETACH) {
+        Ok(()) => MountError::Refused(error),
+        Err(_) => MountError::IncompleteOpt(error),
     })
 }
