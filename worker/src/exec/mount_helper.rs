@@ -1,10 +1,11 @@
 //! Mounts for a project's user on a root worker whose host has no user namespaces at all.
 //!
 //! The helper is a child of `cluster exec` and shares its jail. It runs as the project's user, with
-//! `CAP_SYS_ADMIN` only, and ends before the program starts. It assumes that the user's own code
-//! sends the requests, so no request may give access to anything that the jail hides:
+//! `CAP_SYS_ADMIN` only. It normally ends before the program starts, but the user's own code can
+//! keep the connection and send requests. So no request may expose anything that the jail hides:
 //!
-//! - The user opens every file and sends its descriptor. The helper follows no path of the user's.
+//! - The user opens every file and sends its descriptor. The only name that the helper looks up
+//!   is the old root's folder, directly inside the new root, and it follows no symlink there.
 //! - Binds are recursive, so the jail's masks and read-only mounts come along.
 //! - Nothing is unmounted, moved or made writable.
 //! - There are no overlays. An overlay needs `CAP_DAC_OVERRIDE`, with which a folder in the user's
@@ -22,8 +23,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use libc::c_long;
 use nix::errno::Errno;
+use nix::fcntl::{OFlag, openat};
 use nix::mount::MsFlags;
 use nix::sys::socket::{Shutdown, shutdown};
+use nix::sys::stat::Mode;
 use nix::sys::wait::waitpid;
 use nix::unistd::{Pid, pivot_root};
 use serde::{Deserialize, Serialize};
@@ -138,11 +141,14 @@ fn execute(request: &MountRequest, files: &[File]) -> Result<(), Errno> {
             namespace::set_access(&name_of(mount_point), MsFlags::MS_RDONLY)
         }
         (MountRequest::ChangeRoot { old_root }, [folder])
-            if old_root.chars().all(|character| character.is_ascii_alphanumeric()) =>
+            if !old_root.is_empty()
+                && old_root.chars().all(|character| character.is_ascii_alphanumeric()) =>
         {
             // `pivot_root` moves the new root. It gets a copy, so that it never moves a mask.
             let new_root = mount_copy(folder)?;
-            pivot_root(&name_of(&new_root), &name_of(&new_root).join(old_root))
+            let flags = OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW;
+            let old_root = File::from(openat(&new_root, old_root.as_str(), flags, Mode::empty())?);
+            pivot_root(&name_of(&new_root), &name_of(&old_root))
         }
         _ => Err(Errno::EINVAL),
     }
@@ -168,4 +174,99 @@ fn mount_copy(folder: &File) -> Result<File, Errno> {
     let moved =
         unsafe { libc::syscall(libc::SYS_move_mount, tree, no_path, folder, no_path, flags) };
     Errno::result(moved).map(|_| copy)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{fs, thread};
+
+    use nix::mount::mount;
+    use nix::sched::{CloneFlags, unshare};
+    use nix::sys::socket::{AddressFamily, SockFlag, SockType, socketpair};
+
+    use super::*;
+
+    /// Runs `test` in a thread with its own mounts and a helper. The test's folder has the folders
+    /// `view` and `jail/old`, the file `jail/public`, and a mask over `jail/secret/key`.
+    fn with_helper(test: fn(&MountHelper, &Path)) {
+        let folder = tempfile::tempdir().expect("a folder");
+        for name in ["view", "jail/old", "jail/secret"] {
+            fs::create_dir_all(folder.path().join(name)).expect("created");
+        }
+        for name in ["jail/public", "jail/secret/key"] {
+            fs::write(folder.path().join(name), "").expect("written");
+        }
+
+        let path = folder.path().to_owned();
+        let isolated_thread = thread::spawn(move || {
+            if unshare(CloneFlags::CLONE_FS | CloneFlags::CLONE_NEWNS).is_err() {
+                return eprintln!("SKIPPED: this test needs root");
+            }
+            let no_value = None::<&str>;
+            mount(no_value, "/", no_value, MsFlags::MS_REC | MsFlags::MS_PRIVATE, no_value)
+                .expect("private mounts");
+            namespace::mount_tmpfs(&path.join("jail/secret"), 0o755).expect("masked");
+
+            let (client_end, helper_end) =
+                socketpair(AddressFamily::Unix, SockType::SeqPacket, None, SockFlag::SOCK_CLOEXEC)
+                    .expect("sockets");
+            thread::spawn(move || serve(&File::from(helper_end)));
+
+            let socket = File::from(client_end);
+            test(&MountHelper { socket, pid: Pid::this(), is_active: true.into() }, &path);
+        });
+        isolated_thread.join().expect("the test passes");
+    }
+
+    fn change_root(old_root: &str) -> MountRequest {
+        MountRequest::ChangeRoot { old_root: old_root.to_owned() }
+    }
+
+    #[test]
+    fn mask_survives_a_bind_and_a_change_of_root() {
+        with_helper(|helper, folder| {
+            let jail = folder.join("jail");
+            let view = folder.join("view");
+            helper.request(&MountRequest::Bind, &[&jail, &view]).expect("bound");
+            assert!(view.join("public").exists());
+            assert!(!view.join("secret/key").exists());
+
+            helper.request(&change_root("old"), &[&jail]).expect("changed");
+            assert!(Path::new("/public").exists());
+            assert!(!Path::new("/secret/key").exists());
+        });
+    }
+
+    #[test]
+    fn mask_stays_in_place_when_it_becomes_the_root() {
+        with_helper(|helper, folder| {
+            let mask = folder.join("jail/secret");
+            fs::create_dir(mask.join("old")).expect("created");
+            helper.request(&change_root("old"), &[&mask]).expect("changed");
+
+            let old_folder = Path::new("/old").join(folder.strip_prefix("/").expect("absolute"));
+            assert!(old_folder.join("jail/public").exists());
+            assert!(!old_folder.join("jail/secret/key").exists());
+        });
+    }
+
+    #[test]
+    fn bad_requests_are_refused() {
+        with_helper(|helper, folder| {
+            let jail = folder.join("jail");
+            std::os::unix::fs::symlink("old", jail.join("link")).expect("linked");
+
+            assert_eq!(helper.request(&MountRequest::Bind, &[&jail]), Err(Errno::EINVAL));
+            assert_eq!(helper.request(&MountRequest::ReadOnly, &[]), Err(Errno::EINVAL));
+            for name in ["", "..", "/tmp", "secret/key"] {
+                assert_eq!(helper.request(&change_root(name), &[&jail]), Err(Errno::EINVAL));
+            }
+            assert_eq!(helper.request(&change_root("link"), &[&jail]), Err(Errno::ENOTDIR));
+
+            // An unknown request ends the helper.
+            let mut socket = &helper.socket;
+            socket.write_all(br#""Unmount""#).expect("sent");
+            assert_eq!(socket.read(&mut [0; 4]).expect("read"), 0);
+        });
+    }
 }
