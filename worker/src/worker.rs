@@ -172,7 +172,7 @@ impl Worker {
         let missing_capabilities = if options.is_temporary {
             None
         } else {
-            capabilities::probe_worker(&control_groups, overlay_dir).await
+            capabilities::probe_worker(&options.binary_path, &control_groups, overlay_dir).await
         };
         let inspector = HostInspector::new(
             &options,

@@ -32,10 +32,11 @@ const MOUNT_POINTS: [&str; 3] = ["/dev/shm", "/tmp", "/run"];
 /// Returns what this host refuses to the worker, or `None` if the probe does not run.
 /// `overlay_dir` is where the worker keeps the overlays' changes.
 pub(crate) async fn probe_worker(
+    binary_path: &Path,
     control_groups: &ControlGroups,
     overlay_dir: &Path,
 ) -> Option<Vec<MissingCapability>> {
-    let mut missing = probe_capabilities().await?;
+    let mut missing = probe_capabilities(binary_path).await?;
     if !missing.iter().any(|it| it.capability == Capability::Overlays) {
         missing.extend(super::overlay_disk::find_obstacle(overlay_dir));
     }
@@ -50,18 +51,18 @@ pub(crate) async fn probe_worker(
 /// Returns what this host refuses to this user and program, or `None` if the probe does not run.
 /// Cgroups are left out, because they depend on what starts a worker. All workers of a process share
 /// one probe.
-pub async fn probe_capabilities() -> Option<Vec<MissingCapability>> {
+pub async fn probe_capabilities(binary_path: &Path) -> Option<Vec<MissingCapability>> {
     static RESULT: OnceCell<Option<Vec<MissingCapability>>> = OnceCell::const_new();
 
     let probe = || async {
         let log_error = |error: &io::Error| warn!(%error, "cannot try what this host allows");
-        run_probe().await.inspect_err(log_error).ok()
+        run_probe(binary_path).await.inspect_err(log_error).ok()
     };
     RESULT.get_or_init(probe).await.clone()
 }
 
-async fn run_probe() -> io::Result<Vec<MissingCapability>> {
-    let mut command = Command::new(std::env::current_exe()?);
+async fn run_probe(binary_path: &Path) -> io::Result<Vec<MissingCapability>> {
+    let mut command = Command::new(binary_path);
     command.arg(SUBCOMMAND).stdin(Stdio::null()).kill_on_drop(true);
 
     let output = tokio::time::timeout(PROBE_TIMEOUT, command.output()).await??;

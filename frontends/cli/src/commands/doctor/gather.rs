@@ -22,6 +22,7 @@ use crate::context::{ClusterAccess, cluster_dir};
 use crate::embedded::probe_store;
 use crate::error::{CliError, ErrorContext, Result};
 use crate::http;
+use crate::processes::current_binary;
 
 /// The time limit for the whole store probe.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -80,7 +81,7 @@ pub(super) async fn gather_facts(
     facts.local_host = HostFacts {
         pythons: python_support.interpreters,
         python_problems: python_support.problems,
-        missing_capabilities: worker::probe_capabilities().await,
+        missing_capabilities: worker::probe_capabilities(&current_binary()?).await,
         ..local_host
     };
     Ok((facts, config))
