@@ -55,12 +55,14 @@ pub struct CapabilityReport {
 }
 
 impl CapabilityReport {
-    fn allows(&self, worker: &Name, workload: &Name) -> bool {
-        let Some((required, missing)) = self.required.get(workload).zip(self.missing.get(worker))
-        else {
-            return true;
-        };
-        !required.iter().any(|capability| missing.contains(capability))
+    fn missing_on(&self, worker: &Name) -> &[Capability] {
+        self.missing.get(worker).map_or(&[], Vec::as_slice)
+    }
+
+    /// Returns whether a host that lacks `missing` can run the workload.
+    fn allows(&self, missing: &[Capability], workload: &Name) -> bool {
+        let mut required = self.required.get(workload).into_iter().flatten();
+        !required.any(|capability| missing.contains(capability))
     }
 }
 
@@ -97,6 +99,10 @@ pub struct Autoscaler {
     failures: u32,
     backoff_until: Millis,
     capabilities: CapabilityReport,
+    /// The pool's worker that joined last. It stands for the machines that have yet to join.
+    newest_worker: Option<Name>,
+    /// What that worker lacked when it was last seen.
+    pool_missing: Vec<Capability>,
 }
 
 /// The free capacity of a worker, or the expected capacity of a machine.
@@ -105,6 +111,7 @@ struct FreeCapacity<'a> {
     /// `None` if the machine has yet to be started.
     name: Option<&'a Name>,
     host: &'a HostResources,
+    missing: &'a [Capability],
     slots: u32,
     cpus: f64,
     memory: u64,
@@ -114,18 +121,32 @@ struct FreeCapacity<'a> {
 }
 
 impl<'a> FreeCapacity<'a> {
-    fn new(name: Option<&'a Name>, slots: u32, host: &'a HostResources) -> Self {
+    fn new(
+        name: Option<&'a Name>,
+        slots: u32,
+        host: &'a HostResources,
+        missing: &'a [Capability],
+    ) -> Self {
         // A host that reports 0 CPUs or 0 memory counts as unlimited.
         let cpus = if host.cpus == 0 { f64::INFINITY } else { f64::from(host.cpus) };
         let memory = if host.memory.0 == 0 { u64::MAX } else { host.memory.0 };
-        Self { name, host, slots, cpus, memory, gpus: host.gpus.len() as u32, is_needed: false }
+        Self {
+            name,
+            host,
+            missing,
+            slots,
+            cpus,
+            memory,
+            gpus: host.gpus.len() as u32,
+            is_needed: false,
+        }
     }
 
     /// Returns a worker's free capacity. The leader does not report what a busy worker's tasks use,
     /// so such a worker offers only its free slots, and no CPUs, memory or GPUs.
-    fn from_worker(worker: &'a WorkerView) -> Self {
+    fn from_worker(worker: &'a WorkerView, missing: &'a [Capability]) -> Self {
         let slots = worker.slots.saturating_sub(worker.used_slots);
-        let capacity = Self::new(Some(&worker.name), slots, &worker.resources);
+        let capacity = Self::new(Some(&worker.name), slots, &worker.resources, missing);
         if worker.used_slots == 0 {
             capacity
         } else {
@@ -162,8 +183,7 @@ fn pack_first_fit(
 ) {
     for workload in queue.iter().filter(|workload| workload.cause == WaitCause::Capacity) {
         let fitting_tasks = |capacity: &FreeCapacity<'_>| {
-            let is_capable =
-                capacity.name.is_none_or(|name| capabilities.allows(name, &workload.id));
+            let is_capable = capabilities.allows(capacity.missing, &workload.id);
             if is_capable { capacity.fitting_tasks(workload) } else { 0 }
         };
         let fitting_total: u64 = capacities.iter().map(fitting_tasks).map(u64::from).sum();
@@ -193,14 +213,21 @@ impl Autoscaler {
             failures: 0,
             backoff_until: Millis(0),
             capabilities: CapabilityReport::default(),
+            newest_worker: None,
+            pool_missing: Vec::new(),
         }
     }
 
-    /// Takes the leader's latest report. The pool's own workers count as capable, because another
-    /// machine of the pool would lack the same.
-    pub fn set_capabilities(&mut self, mut report: CapabilityReport) {
-        report.missing.retain(|worker, _| !self.owns_machine(worker.as_str()));
+    /// Takes the leader's latest report. It must be newer than the workers and the queue that
+    /// [`Self::decide`] gets next.
+    pub fn set_capabilities(&mut self, report: CapabilityReport) {
         self.capabilities = report;
+    }
+
+    /// Returns a capability that an unfinished workload needs and the pool's machines lack.
+    pub fn unmet_capability(&self) -> Option<Capability> {
+        let required = self.capabilities.required.values().flatten();
+        required.copied().filter(|capability| self.pool_missing.contains(capability)).min()
     }
 
     /// Returns whether a machine with this name belongs to the pool.
@@ -357,6 +384,13 @@ impl Autoscaler {
             // wrongly, the pool would otherwise keep starting machines that cannot run the work.
             self.pool.slots = worker.slots;
             self.pool.host = worker.resources.clone();
+            self.newest_worker = Some(name.clone());
+        }
+
+        if let Some(name) = &self.newest_worker
+            && workers.get(name).is_some_and(|worker| is_usable(worker))
+        {
+            self.pool_missing = self.capabilities.missing_on(name).to_vec();
         }
 
         if has_start_failed {
@@ -375,7 +409,7 @@ impl Autoscaler {
         let mut capacities: Vec<FreeCapacity<'_>> = workers
             .values()
             .filter(|it| is_usable(it))
-            .map(|it| FreeCapacity::from_worker(it))
+            .map(|it| FreeCapacity::from_worker(it, self.capabilities.missing_on(&it.name)))
             .collect();
         // Fill workers outside the pool first, so that the pool's own workers become idle and can
         // be released.
@@ -383,12 +417,14 @@ impl Autoscaler {
             capacity.name.is_some_and(|name| self.machines.contains_key(name))
         });
 
+        let new_machine = FreeCapacity::new(None, *slots, host, &self.pool_missing);
         let starting_machines =
             self.machines.iter().filter(|(_, it)| !it.has_joined && it.stopped_at.is_none());
-        capacities
-            .extend(starting_machines.map(|(name, _)| FreeCapacity::new(Some(name), *slots, host)));
+        capacities.extend(
+            starting_machines.map(|(name, _)| FreeCapacity { name: Some(name), ..new_machine }),
+        );
         let headroom = max.saturating_sub(self.machines.len());
-        capacities.extend(std::iter::repeat_n(FreeCapacity::new(None, *slots, host), headroom));
+        capacities.extend(std::iter::repeat_n(new_machine, headroom));
 
         pack_first_fit(&mut capacities, queue, &self.capabilities);
         capacities.retain(|capacity| capacity.is_needed);

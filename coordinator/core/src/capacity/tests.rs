@@ -236,3 +236,33 @@ fn an_idle_worker_that_cannot_run_the_work_does_not_keep_the_pool_from_growing()
         assert_eq!(actions.len(), expected_starts, "{actions:?}");
     }
 }
+
+#[test]
+fn a_pool_whose_machines_cannot_run_the_work_releases_them_and_starts_no_more() {
+    let mut pool = MockPool::new(0, 3);
+    let queue = [waiting_workload(1, 0)];
+    let required = BTreeMap::from([(queue[0].id.clone(), vec![Capability::Mounts])]);
+    let report = CapabilityReport { required, missing: BTreeMap::new() };
+    pool.scaler.set_capabilities(report.clone());
+    assert_eq!(pool.advance(0, &queue), [1, 0, 0]);
+    assert_eq!(pool.scaler.unmet_capability(), None);
+
+    pool.attach_all(2);
+    let missing = [(pool.workers[0].name.clone(), vec![Capability::Mounts])].into();
+    pool.scaler.set_capabilities(CapabilityReport { missing, ..report.clone() });
+    assert_eq!(pool.advance(1, &queue), [0, 0, 0]);
+    assert_eq!(pool.advance(10, &queue), [0, 1, 0]);
+    assert_eq!(pool.advance(1, &queue), [0, 0, 1]);
+
+    // The leader has forgotten the worker, but the pool has not.
+    pool.scaler.set_capabilities(report);
+    assert_eq!(pool.advance(60, &queue), [0, 0, 0]);
+    assert_eq!(pool.scaler.unmet_capability(), Some(Capability::Mounts));
+
+    // Other work gets a machine, which shows that the hosts have been repaired.
+    let other_work = QueueEntry { id: "other".parse().expect("a name"), ..waiting_workload(1, 0) };
+    assert_eq!(pool.advance(1, &[other_work]), [1, 0, 0]);
+    pool.attach_all(2);
+    pool.advance(1, &queue);
+    assert_eq!(pool.scaler.unmet_capability(), None);
+}

@@ -546,7 +546,13 @@ impl SchedulingCycle<'_> {
 
         let request = &*leader.placement_request(workload);
         let min_tasks = workload.task_count_range().0;
+        let lacks_capability = !leader.describe_missing_capability(workload).is_empty();
         let reason = match leader.task_capacity_if_empty(request) {
+            // The restriction's note gives the remedy.
+            0 if lacks_capability => "but no worker can run it".into(),
+            total if lacks_capability && min_tasks > total => {
+                format!("but the workers that can run it have only {total}")
+            }
             0 if !request.hosts.matches_any_host() => {
                 "but the cluster has none: check `cluster workers`, or add workers".into()
             }

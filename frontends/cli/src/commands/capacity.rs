@@ -212,6 +212,7 @@ pub async fn run(global: &GlobalArgs, args: &CapacityArgs) -> Result<()> {
     let mut machines = Ok(list_machines(args, &access).await?);
     let pool = &args.pool;
     let mut last_failure = String::new();
+    let mut last_unmet_capability = None;
     let message = format!(
         "pool `{pool}` autoscales with the queue from {} to {} machines",
         args.min, args.max
@@ -227,6 +228,19 @@ pub async fn run(global: &GlobalArgs, args: &CapacityArgs) -> Result<()> {
             eprintln!("warning: {failure}; trying again");
         }
         last_failure = failure;
+
+        let unmet_capability = scaler.unmet_capability();
+        if let Some(capability) = unmet_capability
+            && unmet_capability != last_unmet_capability
+        {
+            eprintln!(
+                "warning: the workers of pool `{pool}` cannot {}, so work that needs it gets no \
+                 machine; run `cluster doctor` on such a machine for the remedy, then restart \
+                 `cluster capacity`",
+                capability.action()
+            );
+        }
+        last_unmet_capability = unmet_capability;
 
         tokio::select! {
             () = signals.wait() => return Ok(()),
@@ -260,16 +274,16 @@ async fn reconcile_pool(
     scaler: &mut Autoscaler,
     machines: &BTreeSet<Name>,
 ) -> Result<()> {
+    // Read the workers before the queue, so that work scheduled in between gets no extra machine.
+    let workers = client.workers().await.inspect_err(|_| scaler.record_leader_failure())?;
+    let queued_work = client.queue().await?.waiting;
+
     // A leader of an earlier release rejects this, but never refuses work for want of a worker.
     let valid_for = TimeSpan::millis(args.every.as_millis().saturating_add(ANNOUNCEMENT_MARGIN_MS));
     let announcement = api::protocol::command::Command::AnnouncePool { valid_for };
     if let Ok(report) = client.execute(&announcement).await {
         scaler.set_capabilities(report);
     }
-
-    // Read the workers before the queue, so that work scheduled in between gets no extra machine.
-    let workers = client.workers().await.inspect_err(|_| scaler.record_leader_failure())?;
-    let queued_work = client.queue().await?.waiting;
 
     // Revoke the credentials of machines that have disappeared, since a cloud can reclaim a machine
     // at any time. Listing errors are ignored, because a leader running an older release has no
