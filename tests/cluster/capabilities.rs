@@ -1,7 +1,7 @@
 //! Tests hosts that restrict namespaces, which `capabilities/restricted_host.py` imitates.
 
 use std::fs;
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -26,6 +26,16 @@ read children < /proc/$$/task/$$/children
 echo "children: $children"
 "#;
 
+/// Serves `s3://generated/big`, which is too large to download, and prints the settings for it.
+const S3_SERVER_SCRIPT: &str = r#"
+import json, signal
+from harness.generated_s3 import GeneratedObject, GeneratedS3
+server = GeneratedS3()
+server.objects["big/file"] = GeneratedObject(1 << 30)
+print(json.dumps({"settings": server.cluster_settings()}), flush=True)
+signal.pause()
+"#;
+
 /// `cluster up` on an imitated host, with a folder `work` that holds an image.
 struct RestrictedCluster {
     _process: RunningProcess,
@@ -37,6 +47,10 @@ struct RestrictedCluster {
 impl RestrictedCluster {
     /// Returns `None` if the test has to be skipped.
     fn start(kind: &str) -> Option<Self> {
+        Self::start_with_settings(kind, "")
+    }
+
+    fn start_with_settings(kind: &str, settings: &str) -> Option<Self> {
         let folder = new_scratch_dir();
         fs::set_permissions(&*folder, fs::Permissions::from_mode(0o755)).expect("opened");
         if !compile_test_binary(&folder) {
@@ -51,7 +65,9 @@ impl RestrictedCluster {
         let up = build_cli_command(&dir, &["--json", "up", "--port", "0", "--slots", "2"]);
         let mut command = Command::new("python3");
         command.arg(repo_path("tests/cluster/capabilities/restricted_host.py")).arg(kind);
-        command.arg(up.get_program()).args(up.get_args());
+        let config_file = folder.join("cluster.toml");
+        fs::write(&config_file, settings).expect("written");
+        command.arg(up.get_program()).args(up.get_args()).arg("--config").arg(config_file);
         for (name, value) in up.get_envs() {
             match value {
                 Some(value) => command.env(name, value),
@@ -67,12 +83,20 @@ impl RestrictedCluster {
 
     /// Starts a root worker with roles on, and a project `a` that may read the folder `work`.
     fn start_with_roles(kind: &str, roles_command: &str) -> Option<Self> {
+        Self::start_with_roles_and_settings(kind, roles_command, "")
+    }
+
+    fn start_with_roles_and_settings(
+        kind: &str,
+        roles_command: &str,
+        settings: &str,
+    ) -> Option<Self> {
         if !nix::unistd::geteuid().is_root() {
             eprintln!("SKIPPED: this test needs root");
             return None;
         }
 
-        let cluster = Self::start(kind)?;
+        let cluster = Self::start_with_settings(kind, settings)?;
         let add_project = format!("project add a --folder {}", cluster.work_dir.display());
         for line in ["user add ada --administrator", &add_project, roles_command] {
             invoke_cli_ok(&cluster.dir, line);
@@ -188,6 +212,67 @@ fn root_worker_runs_images_of_projects_without_any_user_namespace() {
     let refusal = cluster.invoke("--project a run --network-isolation true").expect_code(2);
     assert_output_contains(&refusal, "cannot create user namespaces");
     assert_eq!(cluster.finding("cannot create user namespaces")["state"], "warning");
+}
+
+#[test]
+fn image_gets_its_user_after_a_streamed_channel_was_mounted() {
+    if lacks_user_namespaces() {
+        return;
+    }
+    if fs::File::open("/dev/fuse").is_err() {
+        return eprintln!("SKIPPED: this test needs root and /dev/fuse");
+    }
+
+    let mut python = Command::new("python3");
+    python.args(["-B", "-c", S3_SERVER_SCRIPT]).current_dir(repo_path("benches"));
+    let mut server = RunningProcess::start(&mut python);
+    let event = server.wait_for("the S3 server", |event| event["settings"].is_string());
+    let settings = event["settings"].as_str().expect("settings");
+
+    let kind = "privileged-user-namespaces";
+    let cluster = RestrictedCluster::start_with_roles_and_settings(kind, "roles on", settings);
+    let Some(cluster) = cluster else { return };
+    invoke_cli_ok(&cluster.dir, "project set a --bucket generated");
+
+    let line = "--project a run --image ./image --data in=s3://generated/big --stream in";
+    let image = cluster.invoke(line).expect_code(0);
+    assert!(image.stdout.contains("uid=7"), "{image:?}");
+    assert!(!image.stderr.contains("downloading it"), "{image:?}");
+    assert!(!image.stderr.contains("read-only"), "{image:?}");
+}
+
+#[test]
+fn image_is_copied_if_only_root_may_mount_overlays() {
+    if lacks_user_namespaces() {
+        return;
+    }
+    let kind = "privileged-overlays";
+    let Some(cluster) = RestrictedCluster::start_with_roles(kind, "roles on") else { return };
+
+    let image = cluster.invoke("--project a run --image ./image").expect_code(0);
+    assert_eq!(image.stdout, "yes 0 /data uid=7 old=0 kept=1 mine=0 written=1");
+    assert_output_contains(&image, "so the image is copied");
+}
+
+#[test]
+fn links_out_of_a_large_channel_resolve_without_overlays() {
+    let kind = "no-user-namespaces";
+    let Some(cluster) = RestrictedCluster::start_with_roles(kind, "roles on") else { return };
+
+    // The folder is too large to copy, and is not the one that `cluster run` uploads.
+    let data_dir = cluster.folder.join("data");
+    let channel = data_dir.join("snapshot");
+    fs::create_dir_all(&channel).expect("created");
+    fs::File::create(channel.join("large")).and_then(|it| it.set_len(65 << 20)).expect("written");
+    fs::write(data_dir.join("blob"), "content").expect("written");
+    symlink("../blob", channel.join("link")).expect("linked");
+    invoke_cli_ok(&cluster.dir, &format!("project set a --folder {}", data_dir.display()));
+
+    let run = format!("--project a run --sagemaker --data in={}", channel.display());
+    let link = "/opt/ml/input/data/in/link";
+    let on_host = cluster.invoke(&format!("{run} --name host -- cat {link}")).expect_code(0);
+    assert_eq!(on_host.stdout, "content");
+    cluster.invoke(&format!("{run} --name image --image ./image -- open {link}")).expect_code(0);
 }
 
 #[test]

@@ -55,6 +55,8 @@ int main(int count, char **words) {
             while (read(caller, text, sizeof text) > 0);
             close(caller);
         }
+    } else if (!strcmp(what, "open")) {
+        return !fopen(words[2], "r");
     } else if (!strcmp(what, "exit")) {
         return atoi(words[2]);
     }
