@@ -207,7 +207,7 @@ pub(super) fn hide_old_root(old_root: &Path) -> Result<(), Errno> {
 
 /// Mounts a writable view of `lower` at `to`, leaving `lower` unchanged. Writes go to
 /// `scratch_folder`, which [`crate::exec::container::force_remove_dir`] can delete.
-pub(super) fn overlay(lower: &Path, scratch_folder: &Path, to: &Path) -> Result<(), Errno> {
+pub(crate) fn overlay(lower: &Path, scratch_folder: &Path, to: &Path) -> Result<(), Errno> {
     // If the file system does not support the privilege option, mount without it.
     mount_overlay(&[lower], scratch_folder, to, [privilege_option(), ""])
 }
