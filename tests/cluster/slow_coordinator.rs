@@ -179,7 +179,7 @@ fn down_stops_a_cluster_that_hangs_while_starting() {
     let mut cluster = WatchedCommand::start(dir, "up --port 0 --slots 1");
     cluster.wait_for_stderr("waiting for another command that reads", 1);
 
-    assert_eq!(invoke_cli_json(dir, "down")["was_running"], true);
+    assert_eq!(invoke_cli_json(dir, &["down"]).last_json()["was_running"], true);
     cluster.finish().expect_code(130);
 }
 
