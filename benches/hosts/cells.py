@@ -29,8 +29,8 @@ def submit_args(name: str, steps: int, ranks: int) -> list[str]:
 
 
 def kill_a_rank(cluster: GuestCluster) -> None:
-    """Kills the newest rank, unless the job has just finished."""
-    cluster.guest.try_run("kill -KILL $(pgrep --newest --full '^[^ ]+ rank( |$)')")
+    """Kills the oldest rank, unless the job has just finished. A newer process may be its broker."""
+    cluster.guest.try_run("kill -KILL $(pgrep --oldest --full '^[^ ]+ rank( |$)')")
 
 
 def train_with_kill(cluster: GuestCluster, steps: int) -> Any:
