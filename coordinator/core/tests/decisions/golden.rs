@@ -50,6 +50,7 @@
 //! sizes TASK [1 3 …] (those that fit the batch)    hardware-error TASK MESSAGE …
 //! option of command: [group=2] (replica group size); option of hello: [snapshots=PORT]
 //! options of command: [image=NAME] [opt-ml] [processing] [isolated]; option of hello: [lacks=mounts,fuse]
+//! roster     records the list of workers
 //! pool MILLISECONDS     an autoscaler announces that it can add workers for this long
 //! adopted NAME g1 [200 300 …]    diagnosed NAME g1 [suspect=r1] TEXT …
 //! tick [+MILLISECONDS] | wait +MILLISECONDS (with heartbeats and ticks) | new-leader | workers | record NAME | goodput NAME | timeline NAME
@@ -390,6 +391,7 @@ impl ScriptRunner {
             "default-experiment" => {
                 vec![format!("  created: {}", self.harness.create_default_experiment().is_some())]
             }
+            "roster" => vec![format!("  changed: {}", self.harness.record_worker_set().is_some())],
             "goodput" => self.format_goodput(args.arg(1)),
             "timeline" => {
                 let status_lines = self.format_status(args.arg(1)).into_iter();
