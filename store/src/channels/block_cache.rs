@@ -229,7 +229,7 @@ mod tests {
 
         // A writer that is killed leaves its allocated file behind.
         let mut interrupted = claim(&cache, "a", 3);
-        cache.allocate(&interrupted.file, 3).unwrap();
+        cache.allocate(interrupted.lock.file(), 3).unwrap();
         assert!(matches!(cache.look_up("a", 3), Ok(CacheLookup::Busy)));
         interrupted.is_complete = true;
         drop(interrupted);
