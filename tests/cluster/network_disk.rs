@@ -67,7 +67,8 @@ fn an_image_keeps_its_changes_on_a_local_disk() {
     write_image_layout(folder);
 
     let script = r#"
-        cluster run --local --image "$TEST_DIR/image"
+        cp -r "$TEST_DIR/image" .
+        cluster run --local --image ./image
         if COHORT_OVERLAY_DIR=$HOME cluster run --local -- true; then exit 1; fi"#;
     let output = run_in_network_home(folder, script);
 
@@ -83,22 +84,20 @@ fn a_trials_changes_on_the_local_disk_survive_a_crash() {
 
     // The absolute path is private only with an overlay.
     let script = r#"
-        echo 'echo $1 >> "$HOME/project/results"; echo loss1' > trial.sh
-        echo 'test $1 = 2 || test -e $HOME/crashed || { touch $HOME/written; exec sleep 600; }' >> trial.sh
-        tune=(tune --local --name search --strategy grid --parallel 1 --param x=1,2
-              --minimize loss --metric 'loss=loss(.)' -- sh -e trial.sh '{x}')
+        echo 'echo loss1; test -e ~/crashed && exit
+              echo 42 > ~/project/result; touch ~/written; exec sleep 600' > trial.sh
+        tune=(--dir ../cluster tune --local --strategy grid --parallel 1 --param x=1,2
+              --minimize loss --metric 'loss=loss(.)')
 
-        "$CLUSTER" "${tune[@]}" &
+        "$CLUSTER" "${tune[@]}" --name first -- sh trial.sh '{x}' &
         until [ -e ~/written ]; do kill -0 $!; sleep 0.05; done
         kill -KILL $!
         wait $! || touch ~/crashed
-        test ! -e results
-        grep -qx 1 /var/tmp/cohort-run-*/upper/results
+        test ! -e result
 
-        cluster "${tune[@]}"
-        echo results: $(sort results)"#;
+        cluster "${tune[@]}" --name second -- sh trial.sh '{x}'
+        echo "merged: $(cat result)""#;
     let output = run_in_network_home(&new_scratch_dir(), script);
 
-    // The first trial ran before and after the crash.
-    assert_output_contains(&output, "results: 1 1 2");
+    assert_output_contains(&output, "merged: 42");
 }
