@@ -204,7 +204,7 @@ fn a_request_outlasts_frozen_peers_and_is_applied_once() {
     }
 
     assert_output_contains(&submission.finish().expect_code(0), "no majority");
-    let jobs = json_lines(&invoke_cli_json(&config, &["jobs"]).expect_code(0).stdout);
+    let jobs = json_lines(&invoke_cli_json(&config, &["jobs", "--all"]).expect_code(0).stdout);
     assert_eq!(jobs.len(), 1, "{jobs:?}");
 }
 
