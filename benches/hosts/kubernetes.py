@@ -8,30 +8,35 @@ from pathlib import Path
 from typing import Any
 
 from hosts.guest import Guest
-from hosts.kubernetes_chart import WORKER_MEMORY_MIB, Release
-from hosts.kubernetes_cluster import GUEST_PACKAGES, wait_for
+from hosts.kubernetes_chart import WORKER_MEMORY_MIB, WORKER_SLOTS, Release
+from hosts.kubernetes_cluster import GUEST_PACKAGES
 
 DIGITS = Path(__file__).resolve().parents[2] / "examples/digits"
 WORKER = "cohort-worker-0"
 
-STEPS = 120
+# At full speed, the timers of Kubernetes and of five Cohort processes would overload the emulator.
+CLOCK_SLOWDOWN = 8
+
+STEPS = 40
 # A small model, because floating point is slow in emulation. Three ranks need both workers.
 JOB_SETTINGS = [
     "channels.train.uri=s3://cohort/data/train.csv.gz",
     "channels.validation.uri=s3://cohort/data/validation.csv.gz",
-    "hyperparameters.width=8",
+    "hyperparameters.width=4",
     "hyperparameters.stages=1",
-    "batch.global=12",
+    "batch.global=6",
     "batch.lanes=3",
     "resources.ranks=3",
-    "checkpoint.every_steps=10",
+    "checkpoint.every_steps=5",
     f"evaluate.every_steps={STEPS}",
     f"stop.max_steps={STEPS}",
 ]
 
+MEMORY_HOG = 'BEGIN { text = "x"; while (1) text = text text }'
+
 # Keeps a CPU busy, and then prints its cgroup's limit and statistics.
 CPU_HOG = """
-timeout 5 sh -c 'while :; do :; done'
+timeout 1 sh -c 'while :; do :; done'
 cd /sys/fs/cgroup$(cut -d: -f3- /proc/self/cgroup) && cat cpu.max cpu.stat
 """
 
@@ -40,7 +45,7 @@ SECRET_READER = """
 while :; do
     bytes=$(find /etc/cohort/ -name token -o -name host.key | xargs -r cat | wc -c)
     echo "user $(id -u) read $bytes bytes"
-    sleep 5
+    sleep 1
 done
 """
 
@@ -55,8 +60,8 @@ def wait_for_checkpoint(release: Release, name: str, after_step: int) -> int:
 
     def has_checkpoint(status: Any) -> bool:
         assert status["phase"] != "succeeded", "the job ended before it could be disturbed"
-        checkpoint = status.get("checkpoint")
-        return status["phase"] == "running" and checkpoint and checkpoint["step"] > after_step
+        checkpoint = status.get("checkpoint") or {"step": 0}
+        return bool(status["phase"] == "running" and checkpoint["step"] > after_step)
 
     return int(release.wait_for_job(name, has_checkpoint)["checkpoint"]["step"])
 
@@ -98,20 +103,23 @@ def delete_pods_while_training(release: Release) -> str:
 
 def exceed_memory(release: Release, name: str) -> str:
     """Lets a job pass its own limit, and another the pod's, beside a job that must survive."""
+    # The bystander takes all slots but one, so it shares a pod with the other jobs.
+    pods = release.kubernetes.get("pods", "--selector=app=cohort-worker")["items"]
     bystander = f"bystander-{name}"
-    release.run("run", "--detach", f"--name={bystander}", "--", "sleep", "infinity")
+    ranks = WORKER_SLOTS * len(pods) - 1
+    release.run("run", "--detach", f"--name={bystander}", f"--ranks={ranks}", "sleep", "100000")
     before = release.wait_for_job(bystander, lambda status: status["phase"] == "running")
 
-    # `tail` waits for the end of a line, and keeps all of it in memory.
-    limited = release.try_run("run", "--memory=64MiB", "--", "tail", "/dev/zero")
+    limited = release.try_run("run", "--memory=64MiB", "--", "awk", MEMORY_HOG)
     assert "out of memory" in limited.stdout + limited.stderr, limited
-    unlimited = release.try_run("run", "--", "tail", "/dev/zero")
+    unlimited = release.try_run("run", "--", "awk", MEMORY_HOG)
     assert "SIGKILL" in unlimited.stdout + unlimited.stderr, unlimited
 
     after = release.query("job", bystander)["status"]
     assert (after["phase"], after["generation"]) == ("running", before["generation"]), after
-    [container] = release.kubernetes.get("pod", WORKER)["status"]["containerStatuses"]
-    assert container["restartCount"] == 0 and "running" in container["state"], container
+    for pod in release.kubernetes.get("pods", "--selector=app=cohort-worker")["items"]:
+        [container] = pod["status"]["containerStatuses"]
+        assert container["restartCount"] == 0 and "running" in container["state"], container
 
     release.run("stop", bystander)
     return (
@@ -126,9 +134,10 @@ def limit_cpu(release: Release) -> str:
     return f"--cpus 0.1 throttled a busy loop in {throttled[1]} periods"
 
 
-def check_limits(release: Release, name: str, *values: str) -> str:
-    release.upgrade("workers=1", *values)
-    return f"{exceed_memory(release, name)}; {limit_cpu(release)}"
+def check_privileged_limits(release: Release) -> str:
+    # No two privileged workers get the same node.
+    release.upgrade("workers=1", "privileged=true")
+    return f"{exceed_memory(release, 'privileged')}; {limit_cpu(release)}"
 
 
 def replace_secret(release: Release) -> str:
@@ -139,23 +148,25 @@ def replace_secret(release: Release) -> str:
         log = release.run("--project=team", "logs", "reader")
         return re.findall(r"user (\d+) read (\d+) bytes", log)
 
-    mode = run_in_worker("stat", "--dereference", "--format=%a", "/etc/cohort/token")
+    mode = run_in_worker("stat", "-L", "-c", "%a", "/etc/cohort/token")
     assert mode == "440", mode
 
     release.run("user", "add", "ada", "--administrator")
     release.run("project", "add", "team")
     release.run("roles", "on", "--strict")
     release.run("--project=team", "run", "--detach", "--name=reader", "sh", "-c", SECRET_READER)
-    wait_for("the reader", read_reports)
+    release.kubernetes.wait_for("the reader", read_reports)
 
     # Any change of the Secret replaces all files. A change of the pod makes the kubelet look.
     old_folder = run_in_worker("readlink", "/etc/cohort/..data")
     release.kubernetes.run("patch", "secret/cohort", '--patch={"stringData": {"renewed": "1"}}')
     release.kubernetes.run("annotate", "pod", WORKER, "renewed=1")
-    wait_for("new files", lambda: run_in_worker("readlink", "/etc/cohort/..data") != old_folder)
+    release.kubernetes.wait_for(
+        "new files", lambda: run_in_worker("readlink", "/etc/cohort/..data") != old_folder
+    )
 
     report_count = len(read_reports())
-    wait_for("the reader", lambda: len(read_reports()) >= report_count + 2)
+    release.kubernetes.wait_for("the reader", lambda: len(read_reports()) >= report_count + 2)
     reports = read_reports()
     assert all(user != "0" and byte_count == "0" for user, byte_count in reports), reports
     return "a confined job read 0 bytes before and after the kubelet replaced the files"
@@ -164,7 +175,9 @@ def replace_secret(release: Release) -> str:
 def run(program: Path, keep: bool, check: Callable[[str, Callable[[], str]], bool]) -> None:
     with (
         tempfile.TemporaryDirectory() as folder,
-        Guest("kubernetes", GUEST_PACKAGES, memory_mib=6144, keep=keep) as guest,
+        Guest(
+            "kubernetes", GUEST_PACKAGES, memory_mib=6144, keep=keep, clock_slowdown=CLOCK_SLOWDOWN
+        ) as guest,
         Release(program, guest, Path(folder)) as release,
     ):
         if not check("Helm chart", release.install):
@@ -172,6 +185,7 @@ def run(program: Path, keep: bool, check: Callable[[str, Callable[[], str]], boo
 
         if check("two worker pods", partial(train, release)):
             check("deleted pods", partial(delete_pods_while_training, release))
-        check("limits", partial(check_limits, release, "default"))
-        check("limits, privileged", partial(check_limits, release, "privileged", "privileged=true"))
+        check("memory limits", partial(exceed_memory, release, "default"))
+        check("CPU limit", partial(limit_cpu, release))
+        check("privileged limits", partial(check_privileged_limits, release))
         check("replaced Secret", partial(replace_secret, release))

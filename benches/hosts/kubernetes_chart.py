@@ -10,7 +10,7 @@ from typing import Any
 from harness.cluster import Cluster, free_ports
 
 from hosts.guest import Guest
-from hosts.kubernetes_cluster import GATEWAY, Kubernetes, is_ready, wait_for
+from hosts.kubernetes_cluster import GATEWAY, Kubernetes, is_ready
 from hosts.kubernetes_images import build_images
 
 CHART = Path(__file__).resolve().parents[2] / "examples/launch/helm"
@@ -18,13 +18,14 @@ BUCKET = "cohort"
 STORE = f"s3://{BUCKET}/store"
 COORDINATORS = 3
 WORKER_MEMORY_MIB = 768
+WORKER_SLOTS = 2
 
-SETTINGS = "[worker]\nslots = 2\n"
+SETTINGS = f"[worker]\nslots = {WORKER_SLOTS}\n"
 # With the default timeouts, emulated coordinators would spend their time on heartbeats and elections.
-COORDINATOR_SETTINGS = """heartbeat_interval = "1s"
-election_timeout = "20s"
-worker_lease = "60s"
-grace_period = "120s"
+COORDINATOR_SETTINGS = """heartbeat_interval = "500ms"
+election_timeout = "4s"
+worker_lease = "15s"
+grace_period = "30s"
 """
 
 
@@ -91,7 +92,9 @@ class Release(Cluster):
         self.kubernetes.start_tool(
             "minio", "server", "--quiet", f"--address=127.0.0.1:{self.store_port}", "objects"
         )
-        wait_for("the bucket", lambda: self.try_store_request("", "--request", "PUT"))
+        self.kubernetes.wait_for(
+            "the bucket", lambda: self.try_store_request("", "--request", "PUT")
+        )
 
     def upload(self, file: Path, key: str) -> None:
         assert self.try_store_request(key, "--upload-file", str(file)), f"cannot upload {file}"
@@ -114,6 +117,7 @@ class Release(Cluster):
 
         # This creates the certificates, the token and the client's settings.
         self.run("launch", "k8s", f"--store={STORE}", f"--image={image}")
+        self.kubernetes.set_clock()
         config = self.client_config.read_text()
         self.client_config.write_text(config.replace(":7070", f":{self.client_port}"))
         self.env["COHORT_CONFIG"] = str(self.client_config)
@@ -145,7 +149,7 @@ class Release(Cluster):
 
     def wait_until_ready(self) -> None:
         """Waits until all pods are those that the chart asks for, and all workers are attached."""
-        wait_for("the pods", self.are_pods_ready)
+        self.kubernetes.wait_for("the pods", self.are_pods_ready)
         worker_count = self.kubernetes.get("statefulset/cohort-worker")["spec"]["replicas"]
 
         def count_attached_workers() -> int:
@@ -153,7 +157,7 @@ class Release(Cluster):
             workers = self.run_json_lines("workers", check=False)
             return sum(worker["state"] == "attached" for worker in workers)
 
-        wait_for("the workers", lambda: count_attached_workers() == worker_count)
+        self.kubernetes.wait_for("the workers", lambda: count_attached_workers() == worker_count)
 
     def are_pods_ready(self) -> bool:
         stateful_sets = self.kubernetes.get("statefulsets")["items"]
@@ -187,7 +191,7 @@ class Release(Cluster):
             self.forward_client_port()
             return self.run_json_lines(*args, check=False)
 
-        return wait_for(f"an answer to {args}", try_query)[-1]
+        return self.kubernetes.wait_for(f"an answer to {args}", try_query)[-1]
 
     def wait_for_job(self, name: str, predicate: Callable[[Any], bool]) -> Any:
         def matching_status() -> Any:
@@ -195,4 +199,4 @@ class Release(Cluster):
             assert status["phase"] != "failed", status
             return predicate(status) and status
 
-        return wait_for(f"the job {name}", matching_status)
+        return self.kubernetes.wait_for(f"the job {name}", matching_status)

@@ -35,6 +35,10 @@ NODE_NAME = "localhost"
 # The node's address in the pod network, where pods find DNS and the forwarded ports.
 GATEWAY = "10.88.0.1"
 
+POLL_SECONDS = 5
+# S3 allows 15 minutes.
+MAX_CLOCK_LAG_SECONDS = 300
+
 POD_NETWORK = {
     "cniVersion": "0.4.0",
     "name": "pods",
@@ -73,15 +77,6 @@ def install_tools() -> Path:
     return cached("kubernetes-1.34", install) / "env/bin"
 
 
-def wait_for(description: str, condition: Callable[[], Any]) -> Any:
-    """Polls at an emulator's pace, and returns the first truthy result of `condition`."""
-    deadline = time.monotonic() + TIMEOUT_SECONDS
-    while not (result := condition()):
-        assert time.monotonic() < deadline, f"timed out waiting for {description}"
-        time.sleep(3)
-    return result
-
-
 class Kubernetes(Cluster):
     """The cluster's processes on the host. `run` and `try_run` call kubectl."""
 
@@ -90,10 +85,31 @@ class Kubernetes(Cluster):
         super().__init__(self.tools / "kubectl", folder)
 
         self.guest = guest
+        self.clock_set_at = 0.0
         self.api_port, self.kubelet_port = free_ports(2)
         self.token = secrets.token_hex()
         self.kubeconfig = folder / "config"
         self.env |= {"HOME": str(folder), "KUBECONFIG": str(self.kubeconfig)}
+
+    def wait_for(self, description: str, condition: Callable[[], Any]) -> Any:
+        """Polls at an emulator's pace, and returns the first truthy result of `condition`."""
+        deadline = time.monotonic() + TIMEOUT_SECONDS
+        self.correct_clock()
+        while not (result := condition()):
+            assert time.monotonic() < deadline, f"timed out waiting for {description}"
+            time.sleep(POLL_SECONDS)
+            self.correct_clock()
+        return result
+
+    def correct_clock(self) -> None:
+        """Sets the guest's slow clock now and then, because the store rejects old signatures."""
+        if time.time() - self.clock_set_at > MAX_CLOCK_LAG_SECONDS:
+            self.set_clock()
+
+    def set_clock(self) -> None:
+        """Call this after making a certificate, which is not valid yet on a clock that is behind."""
+        self.clock_set_at = time.time()
+        self.guest.run(f"date --set=@{self.clock_set_at}")
 
     def get(self, *args: str) -> Any:
         return json.loads(self.run("get", "--output=json", *args))
@@ -141,7 +157,7 @@ class Kubernetes(Cluster):
             "--service-account-key-file=api.pem",
             "--service-account-signing-key-file=api.key",
         )
-        wait_for("the API server", self.is_api_ready)
+        self.wait_for("the API server", self.is_api_ready)
 
         options = [f"--kubeconfig={self.kubeconfig}", "--leader-elect=false", "--secure-port=0"]
         self.start_tool("kube-scheduler", *options)
@@ -200,12 +216,12 @@ class Kubernetes(Cluster):
             start kubelet --config kubelet.json --kubeconfig config --hostname-override {NODE_NAME} \\
                 --node-ip {GATEWAY}
         """)
-        wait_for("the node", self.is_node_ready)
+        self.wait_for("the node", self.is_node_ready)
 
     def prepare_guest(self) -> None:
-        # A guest that was kept has an earlier run's services, and a clock that is behind.
+        # A guest that was kept has an earlier run's services.
         self.guest.try_run("systemctl stop kubelet coredns")
-        self.guest.run(f"date --set=@{time.time()}")
+        self.set_clock()
 
         for name in ["kubelet", "coredns"]:
             self.guest.copy_in(self.tools / name, f"/usr/local/bin/{name}")
