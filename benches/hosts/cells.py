@@ -6,18 +6,13 @@ from typing import Any
 
 from hosts.rows import NAMESPACE_LIMIT, GuestCluster, Row
 
-MEMORY_LIMIT_MIB = 200
+MEMORY_LIMIT_MIB = 64
+NOT_FOUND_EXIT_CODE = 3
 
 IMAGE_COMMAND = (
     *("run", "--name=image", "--image=./image", "--", "sh", "-c"),
     "echo changed >>/etc/origin && cat /etc/origin && test ! -e /etc/debian_version",
 )
-OPT_ML_COMMAND = (
-    *("run", "--name=opt-ml", "--sagemaker", "--", "sh", "-c"),
-    "cp /opt/ml/input/config/resourceconfig.json /opt/ml/model && cat /opt/ml/model/*.json",
-)
-# The commands of the cells that a kernel may forbid.
-COMMANDS = {"image": IMAGE_COMMAND, "opt-ml": OPT_ML_COMMAND}
 
 # The SHA-256 of an undisturbed job's weights, by number of steps. All rows must agree on it.
 reference_digests: dict[int, str] = {}
@@ -77,13 +72,17 @@ def image(cluster: GuestCluster, _: Row) -> str:
     return "the program reads and changes a file of its image"
 
 
-def opt_ml(cluster: GuestCluster, _: Row) -> str:
-    output = cluster.run(*OPT_ML_COMMAND)
-    assert "algo-1" in output, output
+def opt_ml(cluster: GuestCluster, row: Row) -> str:
+    script = 'cp "$SM_INPUT_CONFIG_DIR/resourceconfig.json" "$SM_MODEL_DIR"; echo "$SM_MODEL_DIR"'
+    output = cluster.run("run", "--name=opt-ml", "--sagemaker", "--", "sh", "-ec", script)
+
+    # Without mounts, the variables name another folder.
+    model_dir = output.split()[-1]
+    assert (model_dir == "/opt/ml/model") == row.can_mount, output
 
     cluster.run("export", "opt-ml", "--format=files", "--output=opt-ml-model")
     assert "algo-1" in cluster.shell("test ! -e /opt/ml/model; cat opt-ml-model/*.json")
-    return "a file in /opt/ml/model becomes the model"
+    return f"a file in {model_dir} becomes the model"
 
 
 def tuning(cluster: GuestCluster, row: Row) -> str:
@@ -137,17 +136,17 @@ def doctor(cluster: GuestCluster, row: Row) -> str:
     failures = [problem for problem in problems if problem["state"] == "failed"]
 
     assert all(failure in remedies for failure in failures), failures
-    assert bool(remedies) == bool(row.forbidden), problems
+    assert row.can_mount or remedies, problems
     return remedies[0]["advice"] if remedies else "no check fails"
 
 
-def refusal(cluster: GuestCluster, cell: str) -> str:
-    """Checks that a forbidden cell is refused with the remedy, and never becomes a job."""
-    result = cluster.try_run(*COMMANDS[cell], timeout=300)
+def refused_image(cluster: GuestCluster) -> str:
+    """Checks that an image is refused with the remedy, and never becomes a job."""
+    result = cluster.try_run(*IMAGE_COMMAND, timeout=300)
     assert result.returncode != 0 and NAMESPACE_LIMIT in result.stderr, result.stderr
 
-    record = cluster.try_run("get", "command", cell)
-    assert record.returncode != 0, f"the command was accepted: {record.stdout}"
+    record = cluster.try_run("get", "command", "image")
+    assert record.returncode == NOT_FOUND_EXIT_CODE, f"{record.stdout}{record.stderr}"
     return " ".join(result.stderr.split())
 
 

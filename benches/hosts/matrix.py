@@ -21,7 +21,7 @@ from pathlib import Path
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from hosts import kubernetes
-from hosts.cells import CELLS, refusal
+from hosts.cells import CELLS, refused_image
 from hosts.guest import Guest
 from hosts.rows import ROWS, GuestCluster, install, print_journal
 
@@ -90,8 +90,8 @@ def run_row(guest: Guest, name: str, cells: list[str], report: Report) -> None:
             return
 
         for cell in cells:
-            if cell in row.forbidden:
-                check(cell, functools.partial(refusal, cluster, cell), "refused")
+            if cell == "image" and not row.can_mount:
+                check(cell, functools.partial(refused_image, cluster), "refused")
             elif cell != "limits" or row.has_cgroups:
                 check(cell, functools.partial(CELLS[cell], cluster, row))
 

@@ -62,8 +62,8 @@ def print_journal(guest: Guest) -> None:
 @dataclass(frozen=True)
 class Row:
     start: Callable[[Guest], contextlib.AbstractContextManager[GuestCluster]]
-    # The cells that the kernel forbids here.
-    forbidden: tuple[str, ...] = ()
+    # Whether the kernel lets the worker mount file systems, which an image needs.
+    can_mount: bool = True
     # Whether systemd delegates a control group to the worker. A login session gets none.
     has_cgroups: bool = False
     # Whether tasks run in the user's folder, as with `cluster up`, rather than in a copy.
@@ -220,7 +220,7 @@ def user_units(guest: Guest) -> Iterator[GuestCluster]:
 ROWS = {
     "user": Row(ordinary_user, shares_folder=True),
     "nfs": Row(nfs_home, shares_folder=True),
-    "no-userns": Row(user_without_namespaces, forbidden=("image", "opt-ml"), shares_folder=True),
+    "no-userns": Row(user_without_namespaces, can_mount=False, shares_folder=True),
     "no-userns-root": Row(strict_without_namespaces, has_cgroups=True),
     "systemd": Row(system_units, has_cgroups=True),
     "systemd-user": Row(user_units, has_cgroups=True),
