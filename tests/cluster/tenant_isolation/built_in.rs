@@ -188,6 +188,31 @@ fn a_built_in_job_has_only_the_permissions_of_its_project() {
 }
 
 #[test]
+fn a_rank_whose_broker_is_killed_is_replaced() {
+    let Some(_network) = enter_network_namespace() else { return };
+    let folder = &*new_scratch_dir();
+    let dir = folder.join("cluster");
+    let cluster = cluster_up_with_slots(&dir, 1, &[]);
+    add_projects(folder, &dir);
+
+    let job = write_small_job(&folder.join("a"), "");
+    let job_path = job.to_str().expect("UTF-8");
+    let submit_args =
+        ["--project", "a", "submit", job_path, "--follow", "--set", "stop.max_steps=100000"];
+    let mut job_events = spawn_cli(&dir, &submit_args);
+    job_events.wait_for_checkpoint(5);
+
+    let (_, rank) = cluster.ranks()[0];
+    let children = fs::read_to_string(format!("/proc/{rank}/task/{rank}/children")).expect("read");
+    let broker = children.trim().parse().expect("the broker is the rank's only child");
+    kill(Pid::from_raw(broker), Signal::SIGKILL).expect("killed");
+
+    eventually("a new rank", || cluster.ranks().into_iter().find(|(_, pid)| *pid != rank));
+    invoke_cli_ok(&dir, "--project a stop small");
+    cluster.stop();
+}
+
+#[test]
 fn model_servers_and_transforms_run_as_their_project() {
     let Some(_network) = enter_network_namespace() else { return };
     let folder = &*new_scratch_dir();

@@ -24,6 +24,7 @@ use api::exec::ExecPlan;
 use api::protocol::session::MAX_MESSAGE_BYTES;
 use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, FdFlag, fcntl};
+use nix::sys::signal::{Signal, raise};
 use nix::unistd::{ForkResult, dup2_stdin, fork};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -141,7 +142,8 @@ fn send_request(request: &BrokerRequest, files: &[RawFd]) -> io::Result<BrokerRe
     send(
         BROKER_SOCKET.get().ok_or_else(broker_gone_error)?,
         &[&[broker_socket.as_raw_fd()][..], files].concat(),
-    )?;
+    )
+    .inspect_err(die_if_broker_exited)?;
     drop(broker_socket);
 
     client_socket.write_all(&serde_json::to_vec(request)?)?;
@@ -158,6 +160,16 @@ fn send_request(request: &BrokerRequest, files: &[RawFd]) -> io::Result<BrokerRe
             let kind = errno.map(|errno| io::Error::from_raw_os_error(errno).kind());
             Err(io::Error::new(kind.unwrap_or(ErrorKind::Other), message))
         }
+    }
+}
+
+/// Kills this process if the error on the shared socket means that its broker has exited, for
+/// example at the hands of the OOM killer. No broker can be started again, so the process would
+/// wait for its store for ever. A killed task, however, is replaced.
+fn die_if_broker_exited(error: &io::Error) {
+    if matches!(error.kind(), ErrorKind::BrokenPipe | ErrorKind::ConnectionReset) {
+        eprintln!("error: the broker of this task has exited, so the task must be replaced");
+        let _ = raise(Signal::SIGKILL);
     }
 }
 
