@@ -47,7 +47,7 @@ pub(crate) fn claim_container_cgroup() {
 
         let group = folder.display();
         match allow_writes(&folder) {
-            Ok(()) => info!(%group, "remounted the container's control group writable"),
+            Ok(()) => info!(target: "status", "remounted the container's {group} writable"),
             Err(error) => warn!(%group, %error, "cannot make the control group writable"),
         }
     }
