@@ -55,15 +55,15 @@ def submit_training(release: Release, name: str) -> None:
     release.run("submit", str(DIGITS / "job.toml"), *settings)
 
 
-def wait_for_checkpoint(release: Release, name: str, after_step: int) -> int:
-    """Waits for a checkpoint of the unfinished job after the given step, and returns its step."""
+def wait_until_training(release: Release, name: str, after_generation: int) -> Any:
+    """Returns the job's status once it has a checkpoint, and runs in a later generation."""
 
-    def has_checkpoint(status: Any) -> bool:
+    def is_training(status: Any) -> bool:
         assert status["phase"] != "succeeded", "the job ended before it could be disturbed"
-        checkpoint = status.get("checkpoint") or {"step": 0}
-        return bool(status["phase"] == "running" and checkpoint["step"] > after_step)
+        is_running = status["phase"] == "running" and status["generation"] > after_generation
+        return bool(is_running and status.get("checkpoint"))
 
-    return int(release.wait_for_job(name, has_checkpoint)["checkpoint"]["step"])
+    return release.wait_for_job(name, is_training)
 
 
 def wait_for_model(release: Release, name: str) -> Any:
@@ -76,27 +76,28 @@ def train(release: Release) -> str:
     submit_training(release, "undisturbed")
 
     status = wait_for_model(release, "undisturbed")
-    workers = sorted({rank["worker"] for rank in status["timeline"]["last_gang"][0]})
+    workers = sorted({rank["worker"] for rank in status["timeline"]["last_gang"][1]})
     assert len(workers) == 2, workers
     return f"{STEPS} steps on {' and '.join(workers)}"
 
 
 def delete_pods_while_training(release: Release) -> str:
     submit_training(release, "disturbed")
-    first_step = wait_for_checkpoint(release, "disturbed", 0)
+    before = wait_until_training(release, "disturbed", 0)
     release.delete_pod("cohort-worker-1")
 
-    # A checkpoint may have been saved while the pod ended.
-    saved_step = wait_for_checkpoint(release, "disturbed", 0)
-    second_step = wait_for_checkpoint(release, "disturbed", saved_step)
-    leader_pod = f"cohort-coordinator-{release.query('status')['leader'] - 1}"
+    election = release.query("status")
+    leader_pod = f"cohort-coordinator-{election['leader'] - 1}"
+    resumed = wait_until_training(release, "disturbed", before["generation"])
     release.delete_pod(leader_pod)
+    assert release.query("status")["term"] > election["term"], "no new leader was elected"
 
     digest = wait_for_model(release, "disturbed")["model"]["sha256"]
     expected = wait_for_model(release, "undisturbed")["model"]["sha256"]
     assert digest == expected, f"the model's SHA-256 is {digest}, but {expected} if undisturbed"
     return (
-        f"deleted a worker after step {first_step} and {leader_pod} after step {second_step}; "
+        f"deleted a worker after step {before['checkpoint']['step']}, "
+        f"and the leader after step {resumed['checkpoint']['step']} of {STEPS}; "
         f"SHA-256 {digest[:12]} both times"
     )
 
@@ -113,7 +114,7 @@ def exceed_memory(release: Release, name: str) -> str:
     limited = release.try_run("run", "--memory=64MiB", "--", "awk", MEMORY_HOG)
     assert "out of memory" in limited.stdout + limited.stderr, limited
     unlimited = release.try_run("run", "--", "awk", MEMORY_HOG)
-    assert "SIGKILL" in unlimited.stdout + unlimited.stderr, unlimited
+    assert "out of memory" in unlimited.stdout + unlimited.stderr, unlimited
 
     after = release.query("job", bystander)["status"]
     assert (after["phase"], after["generation"]) == ("running", before["generation"]), after

@@ -54,6 +54,8 @@ const MAX_MOVE_ROUNDS: u32 = 1_000;
 pub(crate) struct ControlGroups {
     /// First part of the names of this worker's groups.
     prefix: String,
+    /// The memory limit of the worker's own container, which all its tasks share.
+    container_memory_limit: Option<ByteSize>,
     /// Set when the first task with limits is started.
     parents: OnceLock<ParentGroups>,
 }
@@ -86,7 +88,9 @@ impl ControlGroups {
             }
         }
 
-        Self { prefix, parents: OnceLock::new() }
+        let container_memory_limit =
+            memory_limit(Path::new("/")).filter(|_| container::owns_cgroup());
+        Self { prefix, container_memory_limit, parents: OnceLock::new() }
     }
 
     /// Creates and removes a group for memory and one for CPU time. It enables no controller,
@@ -109,7 +113,8 @@ impl ControlGroups {
     /// Returns an instance that cannot create groups.
     #[cfg(test)]
     pub(crate) fn none() -> Self {
-        Self { prefix: String::new(), parents: ParentGroups { memory: None, cpu: None }.into() }
+        let parents = ParentGroups { memory: None, cpu: None }.into();
+        Self { prefix: String::new(), container_memory_limit: None, parents }
     }
 
     /// Sets up the parent groups on a cgroup v2 host. Call this before a process enters a project's
@@ -161,7 +166,8 @@ impl ControlGroups {
         })
     }
 
-    /// Creates the group of a task and sets its limits. A task without limits gets no group.
+    /// Creates the group of a task and sets its limits. A task without limits gets no group,
+    /// unless the container has a memory limit.
     pub(crate) fn create(
         &self,
         task: &TaskId,
@@ -170,10 +176,19 @@ impl ControlGroups {
         container::disable_group_oom_kill();
 
         let mut group = TaskGroup::default();
+        let name = format!("{}{}.{}.{}", self.prefix, task.workload, task.generation, task.rank);
         if resources.memory.is_some() || resources.cpus.is_some() {
-            let name =
-                format!("{}{}.{}.{}", self.prefix, task.workload, task.generation, task.rank);
             group.apply_limits(self.parents(), &name, resources).inspect_err(|_| group.remove())?;
+        }
+
+        // Without a group that counts its OOM kills, a task that exceeds the container's limit would
+        // seem to be killed from outside, and be restarted forever.
+        if resources.memory.is_none()
+            && let Some(limit) = self.container_memory_limit
+            && let Some(parent) = &self.parents().memory
+        {
+            let memory_group = group.create_child(parent, &name).inspect_err(|_| group.remove())?;
+            group.shared_memory_limit = Some((memory_group, limit));
         }
         Ok(group)
     }
@@ -244,6 +259,8 @@ fn write_control_file(folder: &Path, file: &str, text: &str) -> io::Result<()> {
 pub(crate) struct TaskGroup {
     folders: Vec<PathBuf>,
     memory: Option<(Cgroup, ByteSize)>,
+    /// For a task without a memory limit: its group, and the container's limit.
+    shared_memory_limit: Option<(Cgroup, ByteSize)>,
     /// The memory limit that the worker enforces by polling, when no cgroup can enforce it.
     pub(crate) polled_memory_limit: Option<ByteSize>,
     /// The cgroup of the task's project.
@@ -332,7 +349,7 @@ impl TaskGroup {
 
     /// Returns the memory limit if the kernel killed a process for exceeding it.
     pub(crate) fn oom_kill_limit(&self) -> Option<ByteSize> {
-        let (group, limit) = self.memory.as_ref()?;
+        let (group, limit) = self.memory.as_ref().or(self.shared_memory_limit.as_ref())?;
         let read = |file| fs::read_to_string(group.folder.join(file)).unwrap_or_default();
         let count = |text: &str, key: &str| {
             let value = text.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix(' '));
@@ -354,7 +371,9 @@ impl TaskGroup {
             }
         };
 
-        (oom_kills > 0 && limit_hits > 0).then_some(*limit)
+        // Hits of a pod's limit are counted in a group that the container cannot see.
+        let has_hit_limit = limit_hits > 0 || self.shared_memory_limit.is_some();
+        (oom_kills > 0 && has_hit_limit).then_some(*limit)
     }
 
     /// Kills all processes in the group and deletes it. Blocks.
@@ -444,6 +463,44 @@ mod tests {
         remove_group(&pod.folder);
 
         result.expect("the pod's lower limit applies");
+    }
+
+    #[test]
+    fn task_that_exceeds_the_containers_limit_is_out_of_memory() {
+        use std::os::unix::process::CommandExt;
+
+        let Some(parent) = ControlGroups::open("pod-test").parents().memory.clone() else {
+            return eprintln!("SKIPPED: no control groups can be created here");
+        };
+        let limit = ByteSize(32 << 20);
+        let pod = TaskGroup::default().create_child(&parent, "cohort-pod-test-a").expect("creates");
+        limit_memory(&pod, limit).expect("limited");
+        if pod.is_unified {
+            enable_controller(&pod.folder, Controller::Memory).expect("enabled");
+        }
+
+        let parents = ParentGroups { memory: Some(pod.clone()), cpu: None }.into();
+        let groups =
+            ControlGroups { container_memory_limit: Some(limit), parents, ..ControlGroups::none() };
+        let [hog, bystander] = ["hog", "bystander"].map(|name| {
+            let workload = name.parse().expect("a name");
+            let task = TaskId { workload, generation: Generation(1), rank: Rank(0) };
+            groups.create(&task, &GrantedResources::default()).expect("creates")
+        });
+
+        // The program waits for the end of its input, until it is in the group.
+        let mut command = Command::new("sh");
+        command.args(["-c", "read line; head -c 96M /dev/zero | tail -c 96M >/dev/null"]);
+        command.stdin(std::process::Stdio::piped()).process_group(0);
+        let mut child = command.spawn().expect("starts");
+        hog.add_process_tree(child.id()).expect("enters");
+        child.wait().expect("a child");
+
+        let exceeded_limits = [hog.oom_kill_limit(), bystander.oom_kill_limit()];
+        hog.remove();
+        bystander.remove();
+        remove_group(&pod.folder);
+        assert_eq!(exceeded_limits, [Some(limit), None]);
     }
 
     #[test]
