@@ -4,6 +4,7 @@ import json
 import secrets
 import subprocess
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -150,10 +151,10 @@ class Release(Cluster):
     def wait_until_ready(self) -> None:
         """Waits until all pods are those that the chart asks for, and all workers are attached."""
         self.kubernetes.wait_for("the pods", self.are_pods_ready)
+        self.forward_client_port()
         worker_count = self.kubernetes.get("statefulset/cohort-worker")["spec"]["replicas"]
 
         def count_attached_workers() -> int:
-            self.forward_client_port()
             workers = self.run_json_lines("workers", check=False)
             return sum(worker["state"] == "attached" for worker in workers)
 
@@ -177,20 +178,16 @@ class Release(Cluster):
         )
 
     def forward_client_port(self) -> None:
-        """Starts `kubectl port-forward`, which picks one pod and exits when that is gone."""
-        process = self.kubernetes.processes.get("port-forward")
-        if process is None or process.poll() is not None:
-            arguments = ["--address=127.0.0.1", "service/cohort", f"{self.client_port}:7070"]
-            command = [self.kubernetes.program, "port-forward", *arguments]
-            self.kubernetes.spawn("port-forward", command, "port-forward.log")
+        """Forwards with SSH, because `kubectl port-forward` can overload the emulated kubelet."""
+        if "client" in self.kubernetes.processes:
+            self.kubernetes.kill("client")
+
+        address = self.kubernetes.get("pod", "cohort-coordinator-0")["status"]["podIP"]
+        self.kubernetes.start_ssh("client", f"-L127.0.0.1:{self.client_port}:{address}:7070")
 
     def query(self, *args: str) -> Any:
         """Returns a command's JSON document, as soon as the cluster answers."""
-
-        def try_query() -> Any:
-            self.forward_client_port()
-            return self.run_json_lines(*args, check=False)
-
+        try_query = partial(self.run_json_lines, *args, check=False)
         return self.kubernetes.wait_for(f"an answer to {args}", try_query)[-1]
 
     def wait_for_job(self, name: str, predicate: Callable[[Any], bool]) -> Any:

@@ -241,9 +241,12 @@ class Kubernetes(Cluster):
             f"-R127.0.0.1:{registry_port}:127.0.0.1:{registry_port}",
             f"-R{GATEWAY}:{store_port}:127.0.0.1:{store_port}",
         ]
+        self.start_ssh("ssh", *forwards)
+
+    def start_ssh(self, name: str, *forwards: str) -> None:
         options = ["-N", "-oControlPath=none", "-oExitOnForwardFailure=yes", *forwards]
         ssh = ["ssh", "-F", f"{self.guest.folder}/ssh_config", *options, "root@guest"]
-        self.spawn("ssh", ssh, "ssh.log")
+        self.spawn(name, ssh, f"{name}.log")
 
     def kubelet_config(self) -> dict[str, Any]:
         return {
