@@ -8,6 +8,7 @@ use std::borrow::Cow;
 
 use api::ids::{ModelId, Name};
 use api::records::AnyRecord;
+use api::spec::WorkloadSpec;
 use serde_json::Value;
 
 use super::view::ReconcileView;
@@ -36,6 +37,9 @@ pub struct KindHooks {
     /// Returns the JSON whose URIs must be checked: either the record's whole specification, or
     /// only the relevant part.
     pub(crate) references: fn(&AnyRecord) -> Cow<'_, Value>,
+    /// Returns the templates of workloads that the record starts only after its first reconcile, so
+    /// that a request can be rejected if no worker can run them.
+    pub(crate) workload_templates: fn(&AnyRecord) -> Vec<WorkloadSpec>,
     /// Called after a request is admitted.
     pub(crate) on_applied: fn(&mut DecisionBuilder, &Records, AdmittedRequest<'_>) -> HookResult,
     /// Called with the old and new status when the named record's status changes. If the hook
@@ -79,6 +83,7 @@ impl KindHooks {
         needs_budget: false,
         sees_spending: false,
         references: |record| Cow::Borrowed(&record.spec),
+        workload_templates: |_| Vec::new(),
         on_applied: |_, _, _| Ok(()),
         on_reconciled: |_, _, _, _, _| (),
         check_unused: |_, _| Ok(()),

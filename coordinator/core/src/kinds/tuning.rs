@@ -14,8 +14,10 @@ mod status;
 mod stopping;
 mod template;
 
-use api::records::DesiredState;
+use api::records::{AnyRecord, DesiredState};
+use api::spec::WorkloadSpec;
 use api::spec::command::SourceId;
+use serde::Deserialize;
 use serde_json::Value;
 
 pub use self::admit::{TuningSpecError, validate_spec};
@@ -42,6 +44,17 @@ use crate::decision::{Millis, Rejection};
 #[derive(Debug)]
 pub struct Tuning;
 
+/// Returns the jobs and commands that a search runs as trials.
+fn trial_templates(record: &AnyRecord) -> Vec<WorkloadSpec> {
+    let search = TuningSpec::deserialize(&record.spec);
+    let definitions = search.into_iter().flat_map(|search| search.definitions);
+    let templates = definitions.filter_map(|definition| match definition.template {
+        TrialTemplate::Workload(spec) => Some(*spec),
+        TrialTemplate::Request(_) => None,
+    });
+    templates.collect()
+}
+
 impl Kind for Tuning {
     const NAME: &'static str = "tuning";
     const COLUMNS: &'static [&'static str] =
@@ -53,6 +66,8 @@ impl Kind for Tuning {
     const HOOKS: &'static KindHooks = &KindHooks {
         // A trial's record does not say whether the search or a user stopped it.
         stop_reason: "stopped by its search or a user",
+        // A search starts its first trial only after the sampler has answered.
+        workload_templates: trial_templates,
         ..KindHooks::NONE
     };
     type Spec = TuningSpec;

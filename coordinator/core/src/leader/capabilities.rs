@@ -6,9 +6,7 @@
 
 use api::protocol::capabilities::{Capability, CapabilitySet, MissingCapability, Requirement};
 use api::protocol::command::ApplyRequest;
-use api::records::AnyRecord;
 use api::spec::WorkloadSpec;
-use serde::Deserialize;
 
 use super::Leader;
 use super::client::RecordOrigin;
@@ -19,7 +17,6 @@ use super::workers::Worker;
 use crate::capacity::CapabilityReport;
 use crate::decision::Rejection;
 use crate::kinds::ChildAction;
-use crate::kinds::tuning::{TrialTemplate, TuningSpec};
 use crate::records::Records;
 use crate::transaction::RecordKey;
 
@@ -42,17 +39,6 @@ impl Workload {
     pub(super) fn required_capabilities(&self) -> impl Iterator<Item = Capability> {
         self.requirements().flat_map(|requirement| requirement.capabilities).copied()
     }
-}
-
-/// Returns the jobs and commands that a search runs as trials. Other records have none.
-fn trial_templates(record: &AnyRecord) -> Vec<WorkloadSpec> {
-    let search = TuningSpec::deserialize(&record.spec);
-    let definitions = search.into_iter().flat_map(|search| search.definitions);
-    let templates = definitions.filter_map(|definition| match definition.template {
-        TrialTemplate::Workload(spec) => Some(*spec),
-        TrialTemplate::Request(_) => None,
-    });
-    templates.collect()
 }
 
 impl Leader {
@@ -184,8 +170,7 @@ impl Leader {
             return Ok(());
         }
 
-        // A search starts its first trial only after the sampler has answered.
-        for template in trial_templates(&record) {
+        for template in (kind.hooks().workload_templates)(&record) {
             self.check_capabilities(records, origin, &template)?;
         }
 
