@@ -32,8 +32,8 @@ int flock(int file, int operation) {
 /// Mounts the home, and shows the test's `local` as `/var/tmp`.
 const SETUP_SCRIPT: &str = r#"
 cc -shared -fPIC -o nfs_locks.so nfs_locks.c
-mkdir lower upper work home local
-mount -t overlay overlay -o lowerdir=lower,upperdir=upper,workdir=work,userxattr home
+mkdir home-lower home-upper home-work home local
+mount -t overlay overlay -o lowerdir=home-lower,upperdir=home-upper,workdir=home-work,userxattr home
 mount --bind local /var/tmp
 export TEST_DIR=$PWD HOME=$PWD/home LD_PRELOAD=$PWD/nfs_locks.so
 unset TMPDIR XDG_CACHE_HOME COHORT_DIR COHORT_CONFIG COHORT_OVERLAY_DIR
