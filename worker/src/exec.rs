@@ -15,7 +15,7 @@ mod growth;
 mod image;
 mod model;
 mod module;
-pub(crate) mod mount_access;
+mod mount_access;
 mod mount_helper;
 mod mpi;
 pub(crate) mod namespace;
@@ -65,7 +65,7 @@ pub(crate) use module::BuiltinModule;
 pub(crate) use mpi::MpiGroup;
 pub use mpi::is_mpi;
 pub use mpi::start_on_host;
-pub(crate) use network::{IsolatedNetwork, TUN_DEVICE};
+pub(crate) use network::IsolatedNetwork;
 pub(crate) use notebook::NotebookRunner;
 pub(crate) use opt_ml::{OPT_ML, OptMlSpec};
 pub(crate) use python::{

@@ -5,7 +5,7 @@
 //! The image itself never changes: writes go to a per-process overlay folder. The program has the
 //! permissions of the worker's user, who appears inside as the image's user.
 
-pub(super) mod deletion;
+pub(crate) mod deletion;
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -25,7 +25,7 @@ use super::image::{Image, UnpackedImage};
 use super::namespace::{self, bind_mount, to_errno};
 use super::start::{CODE_DIR, StartMode, copy_over, find_program};
 use super::user::ImageUser;
-use super::{ExecError, file_error, mount_access, mount_helper, subprocess};
+use super::{ExecError, file_error, mount_helper, subprocess};
 use crate::host::capabilities::remedy;
 use crate::host::network::NCCL_CUMEM_HOST_ENABLE;
 use crate::host::overlay_disk::explain_unsupported;
@@ -71,7 +71,7 @@ impl Container {
     /// Loads the image before any other step mounts, if a root worker has prepared the user
     /// namespace. The host may refuse a second one, so the first must map the image's user.
     pub(super) fn preload(&self) -> Result<Option<LoadedImage>, ExecError> {
-        if mount_access::user_namespace().is_none() {
+        if namespace::prepared().is_none() {
             return Ok(None);
         }
 
@@ -205,7 +205,7 @@ impl Container {
             Ok(()) => {}
             // The worker's probe has mounted an overlay as root. Before Linux 5.11, a project's
             // user cannot.
-            Err(Errno::EPERM | Errno::EACCES) if mount_access::user_namespace().is_some() => {
+            Err(Errno::EPERM | Errno::EACCES) if namespace::prepared().is_some() => {
                 eprintln!(
                     "cluster: this host allows no overlays in user namespaces, so the image is copied"
                 );

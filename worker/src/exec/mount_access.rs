@@ -14,8 +14,6 @@
 use std::fs::File;
 use std::io;
 use std::os::fd::{AsRawFd, FromRawFd, IntoRawFd, RawFd};
-use std::sync::OnceLock;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 use api::exec::MountAccess;
 use api::spec::command::BUILD_MODULE;
@@ -33,9 +31,6 @@ use crate::tenant::jail::ProjectUser;
 /// `_LINUX_CAPABILITY_VERSION_3` from `linux/capability.h`.
 const CAPABILITY_VERSION: u32 = 0x2008_0522;
 const CAP_SYS_ADMIN_BIT: u32 = 1 << 21;
-
-static USER_NAMESPACE: OnceLock<File> = OnceLock::new();
-static IS_ADOPTED: AtomicBool = AtomicBool::new(false);
 
 /// Prepares the access that the plan's second stage needs, if any. Must be called as root, inside
 /// the jail.
@@ -79,26 +74,12 @@ pub(super) fn adopt(access: MountAccess) -> Result<(), Errno> {
     };
 
     match access {
-        MountAccess::UserNamespace(descriptor) => {
-            let namespace = take(descriptor)?;
-            USER_NAMESPACE.get_or_init(|| namespace);
-        }
+        MountAccess::UserNamespace(descriptor) => namespace::set_prepared(take(descriptor)?),
         MountAccess::Helper { socket, pid } => {
             mount_helper::connect(take(socket)?, Pid::from_raw(pid));
         }
     }
-    IS_ADOPTED.store(true, Ordering::Relaxed);
     Ok(())
-}
-
-/// Returns whether a root worker has prepared this process's mounts.
-pub(crate) fn is_prepared_by_root() -> bool {
-    IS_ADOPTED.load(Ordering::Relaxed)
-}
-
-/// Returns the user namespace that the first stage has prepared. Its ID maps can be written once.
-pub(super) fn user_namespace() -> Option<&'static File> {
-    USER_NAMESPACE.get()
 }
 
 /// Creates a user namespace that `user` owns. Returns `None` if the host refuses.

@@ -67,6 +67,11 @@ pub(super) fn connect(socket: File, pid: Pid) {
     HELPER.get_or_init(|| MountHelper { socket, pid, is_active: AtomicBool::new(false) });
 }
 
+/// Returns whether this process has a helper, even one that is not active yet.
+pub(super) fn is_connected() -> bool {
+    HELPER.get().is_some()
+}
+
 /// Sends this process's mounts to the helper from now on, if there is one. Earlier steps see a host
 /// without mounts, because they need overlays, and have fallbacks for such a host.
 pub(super) fn activate() {

@@ -22,7 +22,7 @@ use nix::sys::wait::{WaitStatus, waitpid};
 use nix::unistd::{ForkResult, fork, getgid, getuid, pivot_root};
 
 use super::mount_helper::{self, MountRequest};
-use super::{mount_access, warm};
+use super::warm;
 
 /// A joined thread is normally gone within microseconds. This limit is for an overloaded host.
 const THREAD_EXIT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -38,6 +38,26 @@ pub(super) fn plan_ids(ids: (u32, u32)) {
     PLANNED_IDS.get_or_init(|| ids);
 }
 
+/// The device that connects a network namespace to a program outside it.
+pub(crate) const TUN_DEVICE: &str = "/dev/net/tun";
+
+static PREPARED_NAMESPACE: OnceLock<fs::File> = OnceLock::new();
+
+/// Keeps the user namespace that a root worker has prepared for this process.
+pub(super) fn set_prepared(namespace: fs::File) {
+    PREPARED_NAMESPACE.get_or_init(|| namespace);
+}
+
+/// Returns the user namespace that a root worker has prepared. Its ID maps can be written once.
+pub(super) fn prepared() -> Option<&'static fs::File> {
+    PREPARED_NAMESPACE.get()
+}
+
+/// Returns whether a root worker has given this process a user namespace or a mount helper.
+pub(crate) fn is_prepared_by_root() -> bool {
+    prepared().is_some() || mount_helper::is_connected()
+}
+
 /// Moves this process into its own mount namespace, at most once. If the host does not allow that,
 /// the process is left unchanged.
 pub(crate) fn ensure_entered() -> Result<(), Errno> {
@@ -50,7 +70,7 @@ pub(crate) fn ensure_entered() -> Result<(), Errno> {
         // Try in a child first. Some hosts, such as Ubuntu 24.04, grant a user namespace but no
         // permissions in it, which would leave this process as `nobody` permanently. A prepared
         // namespace has been tried already.
-        if mount_access::user_namespace().is_none() {
+        if prepared().is_none() {
             try_in_child(|| enter(None))?;
         }
         enter(PLANNED_IDS.get().copied())
@@ -142,8 +162,7 @@ pub(super) fn current_ids() -> (u32, u32) {
 /// Enters the user namespace that a root worker has prepared, or else creates one. The kernel lets
 /// a process enter the prepared one only from the outside, and so only once.
 fn enter_new_user_namespace() -> Result<(), Errno> {
-    let prepared = mount_access::user_namespace();
-    if prepared.is_some_and(|namespace| setns(namespace, CloneFlags::CLONE_NEWUSER).is_ok()) {
+    if prepared().is_some_and(|namespace| setns(namespace, CloneFlags::CLONE_NEWUSER).is_ok()) {
         return Ok(());
     }
     unshare(CloneFlags::CLONE_NEWUSER)

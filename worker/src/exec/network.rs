@@ -29,10 +29,9 @@ use nix::sys::wait::{WaitStatus, waitpid};
 use nix::unistd::{ForkResult, Pid, fork};
 use serde::{Deserialize, Serialize};
 
-use super::namespace;
+use super::namespace::{self, TUN_DEVICE};
 use crate::host::capabilities::remedy;
 
-pub(crate) const TUN_DEVICE: &str = "/dev/net/tun";
 /// SageMaker instances use the same interface name.
 const INTERFACE: &str = "eth0";
 /// Rank 0's address. It exists only inside the namespace, so it cannot collide with a host address.

@@ -96,7 +96,7 @@ fn try_capabilities() -> Vec<(Capability, io::Result<()>)> {
     let in_child = |attempt: fn() -> Result<(), Errno>| {
         namespace::try_in_child(attempt).map_err(io::Error::from)
     };
-    let tun = File::options().read(true).write(true).open(exec::TUN_DEVICE);
+    let tun = File::options().read(true).write(true).open(namespace::TUN_DEVICE);
     let mut results = vec![
         (Capability::UserNamespaces, in_child(namespace::enter_unmapped_user_namespace)),
         (Capability::NetworkNamespaces, in_child(namespace::enter_network)),

@@ -15,7 +15,7 @@ use store::LockFile;
 use tracing::{info, warn};
 
 use crate::error::WorkerError;
-use crate::exec::container::force_remove_dir;
+use crate::exec::container::deletion::force_remove_dir;
 
 /// Names the folder under which the changes are kept, instead of the worker's own.
 const OVERLAY_DIR_VARIABLE: &str = "COHORT_OVERLAY_DIR";

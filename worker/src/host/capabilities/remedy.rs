@@ -11,7 +11,7 @@ use std::path::Path;
 use api::protocol::capabilities::Capability;
 use nix::unistd::geteuid;
 
-use crate::exec::{mount_access, namespace};
+use crate::exec::namespace::{self, TUN_DEVICE};
 use crate::host::cgroup::{self, Launcher};
 
 /// The settings that decide why a capability is missing.
@@ -59,7 +59,7 @@ impl HostSettings {
 
         Self {
             launcher: Launcher::detect(),
-            is_root: is_root_on_host || mount_access::is_prepared_by_root(),
+            is_root: is_root_on_host || namespace::is_prepared_by_root(),
             program: shlex::try_quote(&program).map_or_else(|_| "cluster".into(), String::from),
             has_apparmor_restriction: sysctl_is(
                 "kernel.apparmor_restrict_unprivileged_userns",
@@ -69,7 +69,7 @@ impl HostSettings {
             zero_limits: limits.into_iter().filter(|name| sysctl_is(name, "0")).collect(),
             has_seccomp_filter: status.lines().any(|line| line == "Seccomp:\t2"),
             has_fuse_device: Path::new("/dev/fuse").exists(),
-            has_tun_device: Path::new(crate::exec::TUN_DEVICE).exists(),
+            has_tun_device: Path::new(TUN_DEVICE).exists(),
         }
     }
 
@@ -82,7 +82,7 @@ impl HostSettings {
             Capability::NetworkNamespaces => self.allow_namespaces(&[USER_LIMIT, NETWORK_LIMIT]),
             Capability::Overlays => self.allow_overlays(),
             Capability::Fuse => self.provide_device("/dev/fuse", "fuse", self.has_fuse_device),
-            Capability::Tun => self.provide_device("/dev/net/tun", "tun", self.has_tun_device),
+            Capability::Tun => self.provide_device(TUN_DEVICE, "tun", self.has_tun_device),
             Capability::Cgroups => cgroup::remedy().to_owned(),
         }
     }
