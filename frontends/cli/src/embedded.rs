@@ -414,7 +414,36 @@ struct FolderLocks {
     /// The locks to hold until the cluster has stopped.
     locks: Vec<LockFile>,
     /// Makes other commands wait until the folder has this cluster's addresses.
-    starting_lock: Option<LockFile>,
+    starting_lock: Option<StartingLock>,
+}
+
+/// The lock on [`STARTING_LOCK_FILE`]. Dropping it deletes the file, so that a failed start leaves
+/// the folder as it was.
+struct StartingLock {
+    path: PathBuf,
+    _lock: LockFile,
+}
+
+impl StartingLock {
+    /// The caller must hold the lock on [`LOCK_FILE`].
+    async fn acquire(dir: &Path) -> Result<Option<Self>> {
+        let Some(lock) = wait_for_lock(dir, STARTING_LOCK_FILE, LOCK_ATTEMPTS).await? else {
+            return Ok(None);
+        };
+
+        // `cluster down` needs the process id to stop a cluster that hangs while starting.
+        let path = dir.join(STARTING_LOCK_FILE);
+        std::fs::write(&path, std::process::id().to_string())
+            .or_usage(format!("cannot write `{}`", path.display()))?;
+        Ok(Some(Self { path, _lock: lock }))
+    }
+}
+
+impl Drop for StartingLock {
+    fn drop(&mut self) {
+        // A leftover file is harmless, because only its lock counts.
+        let _ = std::fs::remove_file(&self.path);
+    }
 }
 
 /// Locks a cluster's folder for this process. A read-only cluster locks only the records, and other
@@ -430,12 +459,7 @@ async fn lock_cluster_folder(dir: &Path, is_read_only: bool) -> Result<FolderLoc
 
     let cluster_lock = wait_for_lock(dir, LOCK_FILE, LOCK_ATTEMPTS).await?;
     let cluster_lock = cluster_lock.ok_or_else(|| already_running_error(dir))?;
-    let starting_lock = wait_for_lock(dir, STARTING_LOCK_FILE, LOCK_ATTEMPTS).await?;
-    // `cluster down` needs the process id to stop a cluster that hangs while starting.
-    let pid_file = dir.join(STARTING_LOCK_FILE);
-    std::fs::write(&pid_file, std::process::id().to_string())
-        .or_usage(format!("cannot write `{}`", pid_file.display()))?;
-
+    let starting_lock = StartingLock::acquire(dir).await?;
     let records_lock = wait_for_records_lock(dir, slow_cluster::timeout()?).await?;
     Ok(FolderLocks { locks: vec![cluster_lock, records_lock], starting_lock })
 }
