@@ -32,7 +32,7 @@ pub struct HostFacts {
     pub lacks_landlock: bool,
     /// Which projects the worker can serve under strict isolation (`cluster roles on --strict`).
     pub isolation: crate::protocol::tenant::IsolationSupport,
-    /// What the host refuses to a worker. `None` if nothing was tried.
+    /// The capabilities that a worker lacks on this host. `None` if they were not checked.
     pub missing_capabilities: Option<Vec<crate::protocol::capabilities::MissingCapability>>,
     /// How far the host's clock is ahead of the clock of the process that receives these facts.
     /// That process fills in this field.

@@ -68,11 +68,11 @@ impl FromIterator<Capability> for CapabilitySet {
 /// A capability that a worker has tried, and that its host refused.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MissingCapability {
-    /// What the worker tried.
+    /// The capability whose check failed.
     pub capability: Capability,
     /// The error of the attempt.
     pub error: String,
-    /// What to do on that host.
+    /// Instructions for enabling the capability on that host.
     pub remedy: String,
 }
 
@@ -82,8 +82,8 @@ pub struct MissingCapability {
 pub struct Requirement {
     /// The feature, as a noun phrase.
     pub feature: &'static str,
-    /// What it needs. [`Capability::UserNamespaces`] applies only while roles are on, because the
-    /// program then does not have the worker's privileges.
+    /// The required capabilities. [`Capability::UserNamespaces`] applies only while roles are on,
+    /// because the program then does not have the worker's privileges.
     pub capabilities: &'static [Capability],
 }
 

@@ -200,8 +200,8 @@ pub struct WorkerHello {
     /// Which projects the worker can serve under strict isolation (`cluster roles on --strict`).
     #[serde(default)]
     pub isolation: super::tenant::IsolationSupport,
-    /// What the host refused when the worker tried it at its start. Earlier releases try nothing,
-    /// and so get all kinds of work.
+    /// The capabilities that failed the worker's startup check. Workers of earlier releases report
+    /// none, so they get all kinds of work.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub missing_capabilities: Vec<super::capabilities::MissingCapability>,
     /// The tasks that have ended, and whose [`TaskEvent::Saved`] is still to come.

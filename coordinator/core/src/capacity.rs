@@ -45,12 +45,12 @@ pub struct MachinePool {
     pub start_timeout_ms: u64,
 }
 
-/// What keeps workloads off workers that have free resources. Empty entries are left out.
+/// The capabilities that workloads require and that workers lack. Empty lists are left out.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct CapabilityReport {
-    /// What each unfinished workload needs, by its id.
+    /// The required capabilities of each unfinished workload, by its id.
     pub required: BTreeMap<Name, Vec<Capability>>,
-    /// What each worker lacks.
+    /// The missing capabilities of each worker, by its name.
     pub missing: BTreeMap<Name, Vec<Capability>>,
 }
 
@@ -101,7 +101,7 @@ pub struct Autoscaler {
     capabilities: CapabilityReport,
     /// The pool's worker that joined last. It stands for the machines that have yet to join.
     newest_worker: Option<Name>,
-    /// What that worker lacked when it was last seen.
+    /// The capabilities that `newest_worker` lacked when it was last seen.
     pool_missing: Vec<Capability>,
 }
 

@@ -22,7 +22,7 @@ pub(super) struct ResourceRequest {
     pub(super) min_worker_level: u32,
     /// The highest level that a worker may have, if the task must run on an earlier release.
     pub(super) max_worker_level: Option<u32>,
-    /// What the task's programs cannot do without.
+    /// The capabilities that the task's programs require.
     pub(super) capabilities: CapabilitySet,
     /// Workers on which the workload's setup has failed.
     pub(super) excluded_workers: BTreeSet<Name>,

@@ -145,7 +145,7 @@ pub(super) struct Worker {
     /// The highest command format level that the worker's release can read.
     pub(super) feature_level: u32,
     pub(super) isolation: IsolationSupport,
-    /// What the host refused when the worker started.
+    /// The capabilities that failed the worker's startup check.
     pub(super) missing_capabilities: Vec<MissingCapability>,
     pub(super) resources: Arc<HostResources>,
     price: HostPrice,
