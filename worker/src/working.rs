@@ -11,6 +11,7 @@
 //! working/HASH/lock           held while a run starts or finishes
 //! working/HASH/journal.json   which run wrote which file (`journal.rs`)
 //! working/HASH/kept/RUN       file versions that would otherwise be lost, retained for a week
+//! working/HASH/kept/RUN.GEN.outside   the same for files in parent folders (`parents.rs`)
 //! working/HASH/runs/RUN.GEN
 //!    lock                     shared by the run's tasks
 //!    start.json               a snapshot of the user's folder at the run's start
@@ -31,6 +32,7 @@ mod journal;
 mod local_changes;
 mod merge;
 mod moves;
+mod parents;
 mod publish;
 mod reads;
 mod signals;
@@ -313,16 +315,31 @@ impl WorkingFolder {
                 continue;
             }
 
+            let mut report = |message: String| {
+                notes.add(message.clone());
+                if run_dir == self.run_dir {
+                    result = Err(io::Error::other(message));
+                }
+            };
+
+            let outside_entries = self.take_outside_entries(&run_dir);
+            let is_safe_to_delete = outside_entries.is_ok();
+            if let Err(error) = outside_entries.and_then(|entries| entries.install(notes)) {
+                report(format!(
+                    "not all files that `{}` wrote outside its folder are in place: {error}",
+                    run_dir.file_stem().unwrap_or_default().display()
+                ));
+                if !is_safe_to_delete {
+                    continue;
+                }
+            }
+
             let start = StartSnapshot::read(&run_dir);
             let run_with_overlay = start.as_ref().filter(|it| it.is_overlay).map(|it| &it.run.id);
             if let Some(id) = run_with_overlay
                 && let Some(missing_changes) = local_changes::find_missing(&run_dir)
             {
-                let message = missing_changes_message(id, &run_dir, &missing_changes);
-                notes.add(message.clone());
-                if run_dir == self.run_dir {
-                    result = Err(io::Error::other(message));
-                }
+                report(missing_changes_message(id, &run_dir, &missing_changes));
                 if !matches!(missing_changes, MissingChanges::Deleted { .. }) {
                     continue;
                 }
@@ -340,16 +357,12 @@ impl WorkingFolder {
                 let _ = touch_without_following(&backup_dir);
 
                 let location = if move_result.is_ok() { &backup_dir } else { &run_dir };
-                let message = format!(
+                report(format!(
                     "not all files of `{}` were copied to `{}`: {error}; copy the others from `{}`",
                     start.run.id,
                     self.user_folder.display(),
                     location.display()
-                );
-                notes.add(message.clone());
-                if run_dir == self.run_dir {
-                    result = Err(io::Error::other(message));
-                }
+                ));
                 if move_result.is_err() {
                     continue;
                 }

@@ -79,6 +79,42 @@ fn changes_are_merged_when_the_run_finishes() {
 }
 
 #[test]
+fn new_entries_of_a_parent_folder_are_moved_there() {
+    let fixture = Fixture::new("echo old > ../best");
+    let runs = ["a", "b"].map(|id| {
+        let script = format!(
+            "mkdir -p ../results/empty; echo {id} > ../results/{id}
+             echo {id} > ../draft; mv ../draft ../best; ln -s $PWD/../best ../results/{id}.link"
+        );
+        fixture.start_run(id, FolderIsolation::Trial, &script)
+    });
+    for run in runs {
+        let log = finish_run(run);
+        assert!(log.contains("best`, outside its folder"), "{log}");
+    }
+
+    assert_eq!(
+        fixture.run_in_user_folder("ls .. ../results; cat ../results/[ab] ../results/a.link"),
+        "..: best results user ../results: a a.link b b.link empty a b b"
+    );
+    assert_eq!(
+        fixture.run_in_user_folder("find .cohort -name best -exec cat {} + | sort"),
+        "a old"
+    );
+}
+
+#[test]
+fn an_entry_that_cannot_be_moved_to_a_parent_folder_is_kept_and_fails_the_run() {
+    let fixture = Fixture::new("true");
+    let run = fixture.start_run("a", FolderIsolation::Run, "echo 1 > ../out; echo 2 > inside");
+    fixture.run_in_user_folder("mkdir ../out");
+
+    let error = run.release(&LogNotes::default()).expect_err("a folder is in the way").to_string();
+    let kept_file = error.rsplit('`').nth(1).expect("a path");
+    assert_eq!(fixture.run_in_user_folder(&format!("cat {kept_file} inside")), "1 2");
+}
+
+#[test]
 fn a_log_keeps_the_lines_of_all_writers() {
     for initial_content in ["", "head\n"] {
         let fixture = Fixture::new(&format!("printf '{initial_content}' > results.csv"));

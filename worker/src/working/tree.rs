@@ -34,7 +34,7 @@ use crate::paths::{fd_path, summarize_paths};
 /// Limits the breadth-first scan of the user's folder.
 const MAX_ENTRIES: usize = 50_000;
 /// A folder with more entries is assumed to hold data, and is not scanned.
-const MAX_FOLDER_ENTRIES: usize = 5_000;
+pub(super) const MAX_FOLDER_ENTRIES: usize = 5_000;
 /// Folders that are never scanned.
 pub(super) const SKIPPED_FOLDERS: [&str; 3] = [".git", "site-packages", "node_modules"];
 /// Without an overlay, larger files are linked instead of copied.
@@ -94,7 +94,8 @@ impl WorkingFolder {
             eprintln!(
                 "cluster: {reason}, so it runs in the copy `{}`; files accessed by absolute path \
                  are shared with other runs, as are large files and folders, which are links in \
-                 the copy",
+                 the copy; new entries of a parent folder, such as `../out`, are moved there when \
+                 the run ends",
                 self.copy_dir().display()
             );
         }
@@ -283,15 +284,8 @@ impl WorkingFolder {
         symlink(&self.user_folder, &user_folder_alias)?;
 
         fs::create_dir_all(&copy)?;
-        for (ancestor, copy_ancestor) in self.user_folder.ancestors().zip(copy.ancestors()).skip(1)
-        {
-            for entry in
-                fs::read_dir(ancestor).into_iter().flatten().flatten().take(MAX_FOLDER_ENTRIES)
-            {
-                // This fails for the folder that leads to the copy, which already exists.
-                let _ = symlink(entry.path(), copy_ancestor.join(entry.file_name()));
-            }
-        }
+        self.link_parent_folders();
+
         let mut inodes = BTreeMap::new();
         let mut remaining_bytes = MAX_COPIED_TOTAL_BYTES;
         for FolderEntry { path, metadata, is_expanded, is_shared } in entries {
