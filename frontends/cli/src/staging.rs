@@ -35,6 +35,11 @@ impl StagingFolder {
     pub(crate) fn output_path(&self) -> &Path {
         &self.output_path
     }
+
+    /// Returns the `parent_dir` in which the folder with this output was created.
+    pub(crate) fn parent_of(output_path: &Path) -> &Path {
+        output_path.ancestors().nth(2).unwrap_or(output_path)
+    }
 }
 
 fn remove_abandoned(parent_dir: &Path, prefix: &str, output_name: &str) {

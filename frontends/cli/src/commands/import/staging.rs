@@ -43,6 +43,6 @@ pub(in crate::commands) fn check_staging_space(
         check_free_space(store_dir, bytes, "the model")?;
     }
 
-    let parent_dir = staging_dir.ancestors().nth(2).unwrap_or(staging_dir);
-    check_free_space(parent_dir, bytes, "the converted model")
+    // The error names the folder that the user knows, not the temporary one.
+    check_free_space(StagingFolder::parent_of(staging_dir), bytes, "the converted model")
 }
