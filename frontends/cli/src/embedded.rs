@@ -48,6 +48,9 @@ const HTTP_PORT_OFFSET: u16 = 10;
 /// the remaining ranks and report the last events and log lines.
 const STOP_MARGIN: Duration = Duration::from_secs(30);
 
+/// How long a failing node may take from closing its port to returning its error.
+const NODE_EXIT_TIMEOUT: Duration = Duration::from_secs(3);
+
 /// The size and settings of an embedded cluster.
 pub struct EmbeddedOptions {
     /// The cluster's folder: raft logs, certificates, token, store.
@@ -374,13 +377,27 @@ impl EmbeddedCluster {
             let client = access.connect().await?;
             work(access, client, signals).await
         };
-        let result = tokio::select! {
-            result = work_future => result,
-            error = cluster.wait_for_failure() => Err(error),
-        };
+        let result = cluster.supervise(work_future).await;
 
         let stop_result = signals.or_exit(cluster.stop()).await;
         result.and_then(|value| stop_result.map(|()| value))
+    }
+
+    /// Runs `work`, unless a coordinator or worker fails first. If `work` only loses its
+    /// connection to a failing node, returns the error of that node.
+    pub async fn supervise<T>(&mut self, work: impl Future<Output = Result<T>>) -> Result<T> {
+        let result = tokio::select! {
+            result = work => result,
+            error = self.wait_for_failure() => return Err(error),
+        };
+
+        match result {
+            Err(error) if error.class() == ExitClass::Unavailable => {
+                let cause = tokio::time::timeout(NODE_EXIT_TIMEOUT, self.wait_for_failure()).await;
+                Err(cause.unwrap_or(error))
+            }
+            result => result,
+        }
     }
 
     /// Waits until a coordinator or worker fails.

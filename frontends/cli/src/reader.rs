@@ -91,10 +91,7 @@ impl RecordReader {
         let mut embedded =
             EmbeddedCluster::start(EmbeddedOptions::read_only(dir.to_owned(), access)?).await?;
         let access = embedded.access.clone().with_overrides(global)?;
-        let client = tokio::select! {
-            client = access.connect() => client?,
-            error = embedded.wait_for_failure() => return Err(error),
-        };
+        let client = embedded.supervise(access.connect()).await?;
         Ok((client, Some(embedded)))
     }
 

@@ -140,8 +140,9 @@ async fn create_cluster(global: &GlobalArgs, dir: PathBuf) -> Result<()> {
         dir.display()
     );
     let options = EmbeddedOptions::local(global, dir, ClusterConfig::default(), 0);
-    let embedded = EmbeddedCluster::start(EmbeddedOptions { workers: 0, ..options }).await?;
-    embedded.access.connect().await?.status().await?;
+    let mut embedded = EmbeddedCluster::start(EmbeddedOptions { workers: 0, ..options }).await?;
+    let access = embedded.access.clone();
+    embedded.supervise(async { Ok(access.connect().await?.status().await?) }).await?;
     embedded.stop().await
 }
 

@@ -58,8 +58,7 @@ pub async fn up(global: &GlobalArgs, args: &UpArgs) -> Result<()> {
 
     let access = cluster.access.clone();
     let url = tokio::select! {
-        url = wait_until_ready(&access, args.workers) => url?,
-        error = cluster.wait_for_failure() => return Err(error),
+        url = cluster.supervise(wait_until_ready(&access, args.workers)) => url?,
         () = signals.wait() => return signals.or_exit(cluster.stop()).await,
     };
 

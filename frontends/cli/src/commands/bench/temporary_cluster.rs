@@ -32,10 +32,8 @@ pub async fn with_temporary_cluster<T>(
     .await?;
 
     let access = cluster.access.clone();
-    let benchmark_result = tokio::select! {
-        benchmark_result = async { benchmark(access.connect().await?).await } => benchmark_result,
-        error = cluster.wait_for_failure() => Err(error),
-    };
+    let benchmark_result =
+        cluster.supervise(async { benchmark(access.connect().await?).await }).await;
 
     // The ranks are killed, so that they do not write a last checkpoint.
     for (_, pid) in rank_processes(std::process::id()) {
