@@ -15,5 +15,6 @@ pub(crate) mod local_names;
 pub(crate) mod progress;
 pub(crate) mod reader;
 pub(crate) mod request;
+pub(crate) mod scratch;
 pub(crate) mod select;
 mod string_list;

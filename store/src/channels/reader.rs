@@ -18,7 +18,7 @@ use super::bucket::{BucketObject, BucketReader};
 use super::concurrency::MAX_CONCURRENCY;
 use super::download::content_id;
 use super::listing::ChannelListing;
-use super::request::scratch_dir;
+use super::scratch::scratch_dir;
 use super::select::{BucketSource, read_local_range};
 use crate::blocking::run_blocking;
 use crate::error::StoreError;

@@ -6,7 +6,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use api::config::StoreSection;
-use api::protocol::environment::SCRATCH_VARIABLE;
 use api::spec::buckets::{ObjectSelection, SelectionRule, bucket_and_key, is_object_uri};
 use api::units::format_count;
 
@@ -17,6 +16,7 @@ use super::listing::ChannelListing;
 use super::local_names::MAX_NAME_BYTES;
 use super::progress::{listing_printer, progress_printer};
 use super::reader::ChannelReader;
+use super::scratch::scratch_dir;
 use super::select::{direct_local_path, list_selection, plaintext_path};
 use crate::buckets::{BucketBackend, local_path, resolve_selection};
 use crate::encryption::bucket_files;
@@ -223,14 +223,6 @@ impl ChannelRequest<'_> {
 pub fn glob_hint(uri: &str) -> Option<&'static str> {
     uri.contains(['*', '?', '[', '{'])
         .then_some("wildcards and braces are not expanded: give the folder that holds the files")
-}
-
-/// Returns this host's folder for large files.
-pub fn scratch_dir() -> PathBuf {
-    match std::env::var_os(SCRATCH_VARIABLE) {
-        Some(folder) => PathBuf::from(folder),
-        None => std::env::temp_dir().join("cohort-scratch"),
-    }
 }
 
 #[cfg(test)]
