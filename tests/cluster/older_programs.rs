@@ -5,6 +5,7 @@ use std::fs;
 use std::path::PathBuf;
 use std::process::Command;
 
+use crate::common::host::lacks_user_namespaces;
 use crate::common::{
     CommandOutput, RunningProcess, ScratchDir, build_cli_command, cluster_up_with_slots,
     eventually, fetch_job_status, invoke_cli, invoke_cli_ok, new_scratch_dir, run,
@@ -29,6 +30,8 @@ impl TestEnvironment {
         let folder = new_scratch_dir();
         let cluster_dir = folder.join("cluster");
         fs::create_dir(folder.join("user")).expect("created");
+        // All runs share this folder, with or without an overlay.
+        fs::create_dir(folder.join("signals")).expect("created");
         fs::write(folder.join("user/script.sh"), format!("{SHELL_PRELUDE}{script}"))
             .expect("written");
         Self { _cluster_process: cluster_up_with_slots(&cluster_dir, 4, &[]), cluster_dir, folder }
@@ -115,9 +118,9 @@ fn trials_that_wait_for_a_marker_get_the_data_but_no_checkpoint() {
     let environment = TestEnvironment::new(
         "if [ $1 = 1 ]; then
              mkdir data; echo rows > data/x.csv; echo 1 > last.pt; echo 1 >> log; touch data/ready
-             await ../received
+             await ../signals/received
          else
-             await data/ready; touch ../received
+             await data/ready; touch ../signals/received
              test $(cat data/x.csv) = rows; test ! -e last.pt; echo $1 >> log
          fi; echo score$1",
     );
@@ -137,6 +140,10 @@ fn trials_that_wait_for_a_marker_get_the_data_but_no_checkpoint() {
 
 #[test]
 fn a_trial_does_not_receive_files_that_it_does_not_poll_for() {
+    if lacks_user_namespaces() {
+        return;
+    }
+
     // Trial 2 polls for `first`, so the worker copies that file from trial 1. By then the worker
     // could also have copied `done`, which must stay absent.
     let environment = TestEnvironment::new(
@@ -152,8 +159,8 @@ fn a_trial_does_not_receive_files_that_it_does_not_poll_for() {
 #[test]
 fn a_trial_that_lists_the_folder_sees_a_marker_appear_and_disappear() {
     let environment = TestEnvironment::new(
-        "if [ $1 = 1 ]; then touch lock; await ../seen; rm lock; else
-             until ls | grep lock; do sleep 0.05; done; touch ../seen
+        "if [ $1 = 1 ]; then touch lock; await ../signals/seen; rm lock; else
+             until ls | grep lock; do sleep 0.05; done; touch ../signals/seen
              while [ -e lock ]; do sleep 0.05; done
          fi; echo score$1",
     );
@@ -192,13 +199,13 @@ fn a_scheduled_run_and_its_jobs_pass_files_both_ways() {
 fn a_job_is_rejected_if_it_would_read_a_file_from_another_trial() {
     let environment = TestEnvironment::new(
         "echo $1 > config
-         if [ $1 = 1 ]; then start -- grep 1 config; touch ../started; await ../tried
-         else await ../started; start -- cat config 2> ../said || true; touch ../tried
+         if [ $1 = 1 ]; then start -- grep 1 config; touch ../signals/started; await ../signals/tried
+         else await ../signals/started; start -- cat config 2> ../signals/said || true; touch ../signals/tried
          fi; echo score$1",
     );
     environment.tune("--param x=1,2 --minimize score --parallel 2");
 
-    let stderr = environment.run_shell("cat ../said");
+    let stderr = environment.run_shell("cat ../signals/said");
     assert!(
         stderr.contains("error: this run") && stderr.contains("another run still uses"),
         "{stderr}"

@@ -335,6 +335,10 @@ fn object_detection_learns_classes_and_boxes() {
 
 #[test]
 fn boto3_trains_and_gets_the_same_errors_as_on_aws() {
+    if lacks_user_namespaces() {
+        return;
+    }
+
     let Some(python) = find_python("COHORT_MOTO_SERVER") else { return };
     let temp_dir = &*new_scratch_dir();
     let cluster_dir = temp_dir.join("c");

@@ -4,6 +4,7 @@ use std::process::Command;
 
 use serde_json::json;
 
+use crate::common::host::lacks_user_namespaces;
 use crate::common::{
     cluster_up, eventually, invoke_cli, invoke_cli_json, new_scratch_dir, repo_path, run,
     write_small_job,
@@ -66,6 +67,10 @@ fn scheduled_runs_create_model_versions_and_are_deleted_with_the_schedule() {
 
 #[test]
 fn nothing_is_lost_or_repeated_when_leaders_are_killed() {
+    if lacks_user_namespaces() {
+        return;
+    }
+
     let Some(python) = find_python("COHORT_MOTO_SERVER") else { return };
     let mut benchmark = Command::new(python);
     benchmark

@@ -199,15 +199,18 @@ fn a_file_recreated_between_two_deletions_is_preserved() {
     let folder = &*new_scratch_dir();
     run_shell(
         folder,
-        "mkdir -p user/inbox; echo old | tee user/inbox/orders.csv > user/inbox/lock",
+        "mkdir -p signals user/inbox; echo old | tee user/inbox/orders.csv > user/inbox/lock",
     );
-    let script = "rm inbox/orders.csv; touch ../deleted
-                  until [ -e ../arrived ]; do sleep 0.05; done; rm -f inbox/lock";
+    let script = "rm inbox/orders.csv; touch ../signals/deleted
+                  until [ -e ../signals/arrived ]; do sleep 0.05; done; rm -f inbox/lock";
 
     let (_, logs) = std::thread::scope(|scope| {
         scope.spawn(|| {
-            eventually("the deletion", || folder.join("deleted").exists().then_some(()));
-            run_shell(folder, "echo new > new; mv new user/inbox/orders.csv; touch arrived");
+            eventually("the deletion", || folder.join("signals/deleted").exists().then_some(()));
+            run_shell(
+                folder,
+                "echo new > new; mv new user/inbox/orders.csv; touch signals/arrived",
+            );
         });
         run_trials(folder, "1,2", &format!("if [ $1 = 1 ]; then {script}; fi"))
     });
@@ -219,14 +222,14 @@ fn a_file_recreated_between_two_deletions_is_preserved() {
 #[test]
 fn files_that_arrive_while_their_folder_is_renamed_are_not_lost() {
     let folder = &*new_scratch_dir();
-    run_shell(folder, "mkdir -p user/inbox; cd user/inbox; seq 500 | xargs touch");
-    let script = "touch ../begun; mv inbox done; touch ../moved";
+    run_shell(folder, "mkdir -p signals user/inbox; cd user/inbox; seq 500 | xargs touch");
+    let script = "touch ../signals/begun; mv inbox done; touch ../signals/moved";
 
     let mut written_count = 0;
     std::thread::scope(|scope| {
         scope.spawn(|| {
-            eventually("the trial", || folder.join("begun").exists().then_some(()));
-            while written_count < 2_000 && !folder.join("moved").exists() {
+            eventually("the trial", || folder.join("signals/begun").exists().then_some(()));
+            while written_count < 2_000 && !folder.join("signals/moved").exists() {
                 // The folder is gone once the trial has ended.
                 written_count += usize::from(
                     fs::write(folder.join(format!("user/inbox/new{written_count}")), "").is_ok(),
@@ -248,6 +251,10 @@ with sqlite3.connect(sys.argv[1]) as it: print(*it.execute(sys.argv[2]).fetchone
 
 #[test]
 fn databases_are_shared_but_neither_their_copies_nor_their_folders() {
+    if lacks_user_namespaces() {
+        return;
+    }
+
     let folder = &*new_scratch_dir();
     fs::write(folder.join("sql.py"), SQL_SCRIPT).expect("written");
     let setup_script = "mkdir -p archive user/tpl user/inbox user/old; cd user
@@ -322,13 +329,14 @@ fn renames_in_a_trial_work_normally_or_log_why_they_failed() {
 #[test]
 fn a_running_trial_sees_files_that_the_user_creates() {
     let folder = &*new_scratch_dir();
-    run_shell(folder, "mkdir user");
-    let script =
-        "if [ $1 = 1 ]; then until [ -e go ]; do touch ../waits; sleep 0.05; done; mv go went; fi";
+    run_shell(folder, "mkdir signals user");
+    let script = "if [ $1 = 1 ]; then
+        until [ -e go ]; do touch ../signals/waits; sleep 0.05; done; mv go went
+    fi";
 
     std::thread::scope(|scope| {
         scope.spawn(|| {
-            eventually("the trial", || folder.join("waits").exists().then_some(()));
+            eventually("the trial", || folder.join("signals/waits").exists().then_some(()));
             run_shell(folder, "touch user/go");
         });
         run_trials(folder, "1,2", script);
@@ -338,6 +346,10 @@ fn a_running_trial_sees_files_that_the_user_creates() {
 
 #[test]
 fn files_that_trials_write_and_then_append_to_get_a_warning() {
+    if lacks_user_namespaces() {
+        return;
+    }
+
     let folder = &*new_scratch_dir();
     run_shell(folder, "mkdir user");
     let script = r"printf 'x\n%s\n' $1 > preds.csv; echo x > head.csv
