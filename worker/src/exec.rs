@@ -616,11 +616,21 @@ impl ExecSteps for ExecPlan {
         let mut command = Command::new(executable);
         if self.container.is_some() {
             command.env_clear();
+        } else if let Some(folder) = corrected_pwd() {
+            command.env("PWD", folder);
         }
         command.args(argv.iter().skip(1)).envs(environment).stdin(Stdio::null());
         command.env_remove(warm::SERVER_VARIABLE);
         Ok((program, command))
     }
+}
+
+/// Returns the current folder, unless `PWD` already names it. The inherited value is the worker's
+/// folder, and only shells correct it themselves.
+fn corrected_pwd() -> Option<PathBuf> {
+    let current_dir = std::env::current_dir().ok()?;
+    let named_dir = std::env::var_os("PWD").and_then(|path| std::fs::canonicalize(path).ok());
+    (named_dir.as_ref() != Some(&current_dir)).then_some(current_dir)
 }
 
 /// Converts a name for use in an environment variable: `train-a` becomes `TRAIN_A`.

@@ -37,6 +37,11 @@ fn command_status_is_accurate_and_down_stops_the_cluster() {
     };
     let cli_stdout = |args: &[&str]| invoke_cli(dir, args).expect_code(0).stdout;
 
+    // Unlike a shell, `printenv` does not correct an inherited value.
+    let mut print_pwd = common::build_cli_command(dir, &["run", "--", "printenv", "PWD"]);
+    let pwd = run(print_pwd.current_dir(folder)).expect_code(0).stdout;
+    assert_eq!(std::path::Path::new(pwd.trim()), folder.canonicalize().expect("there"));
+
     let metrics = ["--metric", "loss=loss=([0-9.]+)", "--metric", r"rate=rate=(\S+)"];
     run_script("diverges", &metrics, DIVERGING_SCRIPT).expect_code(0);
     let stdout = cli_stdout(&["job", "diverges"]);
