@@ -146,6 +146,9 @@ struct FileSnapshot {
     is_shared: bool,
     /// The inode and timestamp of the run's copy or link, if there is no overlay.
     copy: Option<(u64, UnixNanos)>,
+    /// The file type and permissions. `None` if an earlier release took the snapshot.
+    #[serde(default)]
+    mode: Option<u32>,
 }
 
 impl FileSnapshot {
@@ -157,6 +160,7 @@ impl FileSnapshot {
             modified,
             is_shared: false,
             copy: None,
+            mode: Some(metadata.mode()),
         }
     }
 

@@ -30,6 +30,8 @@ use crate::tasks::run_folder::notes::LogNotes;
 
 /// The suffixes of the auxiliary files that SQLite creates next to a database.
 const SQLITE_SUFFIXES: [&str; 3] = ["-wal", "-shm", "-journal"];
+/// The read, write and execute bits of a mode.
+const ACCESS_BITS: u32 = 0o777;
 
 struct Merger<'a> {
     working_folder: &'a WorkingFolder,
@@ -125,6 +127,11 @@ impl<'a> Merger<'a> {
 
         if self.is_still_running {
             result = result.and(self.synced.write(self.run_dir));
+        } else {
+            // Children come first, because a folder may become read-only.
+            for (path, run_metadata) in entries.iter().rev() {
+                self.merge_permissions(path, run_metadata);
+            }
         }
         result.and(self.journal.write(&self.working_folder.ledger_dir))?;
         Ok(Vec::from_iter(self.withheld_files))
@@ -431,6 +438,31 @@ impl<'a> Merger<'a> {
             self.synced.record(path, &from, run_metadata, Some(&to.symlink_metadata()?))?;
         }
         result
+    }
+
+    /// Repeats a run's `chmod` of an existing file or folder, which changes no size or timestamp.
+    fn merge_permissions(&self, path: &Path, run_metadata: &Metadata) {
+        let Some(old_mode) = self.snapshot_at_start(path).and_then(|it| it.mode) else { return };
+        let user_path = self.user_folder.join(path);
+        let is_as_before = user_path.symlink_metadata().is_ok_and(|it| it.mode() == old_mode);
+        let has_same_type = (run_metadata.mode() ^ old_mode) & libc::S_IFMT == 0;
+        if !is_as_before || !has_same_type || run_metadata.is_symlink() {
+            return;
+        }
+
+        // The run's folders start with full permissions for their owner.
+        let initial_mode = if run_metadata.is_dir() { old_mode | 0o700 } else { old_mode };
+        if (run_metadata.mode() ^ initial_mode) & ACCESS_BITS == 0 {
+            return;
+        }
+
+        let new_mode = old_mode & !ACCESS_BITS | run_metadata.mode() & ACCESS_BITS;
+        if let Err(error) = fs::set_permissions(&user_path, fs::Permissions::from_mode(new_mode)) {
+            self.notes.add(format!(
+                "warning: cannot change the permissions of `{}`: {error}",
+                user_path.display()
+            ));
+        }
     }
 
     /// Copies a file of a run in progress, up to the length in `run_metadata`. Later appends are

@@ -79,6 +79,15 @@ fn changes_are_merged_when_the_run_finishes() {
 }
 
 #[test]
+fn changed_permissions_are_merged() {
+    let fixture = Fixture::new("mkdir -m 755 open; mkdir -m 555 fixed; touch tool; chmod 644 tool");
+    let run = fixture.start_run("a", FolderIsolation::Run, "chmod 755 tool; chmod 700 open");
+
+    assert_eq!(finish_run(run), "");
+    assert_eq!(fixture.run_in_user_folder("stat -c %a tool open fixed"), "755 700 555");
+}
+
+#[test]
 fn new_entries_of_a_parent_folder_are_moved_there() {
     let fixture = Fixture::new("echo old > ../best");
     let runs = ["a", "b"].map(|id| {
