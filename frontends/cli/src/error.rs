@@ -43,6 +43,16 @@ impl CliError {
         self
     }
 
+    /// If the connection was lost, adds that the work `id` may continue, so that the user does not
+    /// submit it twice.
+    #[must_use]
+    pub fn while_following(self, id: &str) -> Self {
+        if self.class != ExitClass::Unavailable || self.hint.is_some() {
+            return self;
+        }
+        self.with_hint(format!("`{id}` may still be running: `cluster follow {id}` shows it"))
+    }
+
     /// Changes the message, for example to say where the mistake is.
     #[must_use]
     pub fn map_message(mut self, change: impl FnOnce(&str) -> String) -> Self {

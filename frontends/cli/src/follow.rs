@@ -28,6 +28,10 @@ const QUEUE_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Shows a job's events until it ends, and returns its last status.
 pub async fn follow_job(client: &ClusterClient, job: &str, json: bool) -> Result<JobStatus> {
+    show_job_events(client, job, json).await.map_err(|error| error.while_following(job))
+}
+
+async fn show_job_events(client: &ClusterClient, job: &str, json: bool) -> Result<JobStatus> {
     let mut events = client.watch(job).await?;
     let mut view = ProgressView::new(json);
     let mut last_status: Option<JobStatus> = None;
@@ -161,7 +165,9 @@ pub async fn follow_record(
     };
 
     let final_record = tokio::select! {
-        result = client.wait_until(kind, id, update_and_check_finished) => result?,
+        result = client.wait_until(kind, id, update_and_check_finished) => {
+            result.map_err(|error| CliError::from(error).while_following(id))?
+        }
         never = report_wait_reasons(client, &bar, kind, id, json) => match never {},
         never = print_throttled(lines) => match never {},
     };

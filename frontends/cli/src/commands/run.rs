@@ -360,6 +360,17 @@ pub(super) async fn follow_output(
     signals: &mut Signals,
     can_detach: bool,
 ) -> Result<io::Result<JobStatus>> {
+    let result = print_output(global, client, submitted_command, signals, can_detach).await;
+    result.map_err(|error| error.while_following(&submitted_command.id))
+}
+
+async fn print_output(
+    global: &GlobalArgs,
+    client: &ClusterClient,
+    submitted_command: &SubmittedCommand,
+    signals: &mut Signals,
+    can_detach: bool,
+) -> Result<io::Result<JobStatus>> {
     let SubmittedCommand { name, id, is_single_rank, last_old_generation } = submitted_command;
     // Follow the logs of all ranks.
     let mut lines = client.logs(id, None, true).await?;
