@@ -109,6 +109,11 @@ fn find_site_folder(python: &Path) -> Result<PathBuf> {
         CliError::usage(format!("cannot use `{}`: {problem}", python.display())).with_hint(hint)
     };
 
+    if python.join("bin/python").is_file() {
+        let interpreter = python.join("bin/python");
+        return Err(failure(&format!("it is a folder; pass `{}`", interpreter.display())));
+    }
+
     let mut command = Command::new(python);
     command.args(["-c", SITE_FOLDER_SCRIPT]).stdin(Stdio::null());
     let output = command.output().map_err(|error| failure(&error.to_string()))?;

@@ -154,6 +154,10 @@ impl HostSettings {
             Launcher::Kubernetes => format!(
                 "give the worker's pod {device} with a device plugin, or make its container privileged"
             ),
+            Launcher::Container if exists && !self.is_root => format!(
+                "start the worker's container with `--device {device}`; if it has that option, run \
+                 `sudo chmod 666 {device}` on the container's host first"
+            ),
             Launcher::Container => format!("start the worker's container with `--device {device}`"),
             _ if exists => format!("run `sudo modprobe {module}` and `sudo chmod 666 {device}`"),
             _ => format!(

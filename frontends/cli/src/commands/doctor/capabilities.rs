@@ -28,7 +28,7 @@ pub(super) fn describe_missing(
 const fn effect(capability: Capability, are_roles_on: bool) -> &'static str {
     match capability {
         Capability::Mounts => {
-            "it runs no images, builds, processing jobs or isolated networks, streamed channels are \
+            "it runs no images, builds, processing jobs or isolated networks; streamed channels are \
              downloaded, and a training job's /opt/ml is at another path"
         }
         Capability::Overlays => "it runs no images, and trials work in copies of their folder",
