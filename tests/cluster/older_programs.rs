@@ -115,6 +115,10 @@ fn a_restarted_trial_finds_its_own_checkpoint() {
 
 #[test]
 fn trials_that_wait_for_a_marker_get_the_data_but_no_checkpoint() {
+    if lacks_user_namespaces() {
+        return;
+    }
+
     let environment = TestEnvironment::new(
         "if [ $1 = 1 ]; then
              mkdir data; echo rows > data/x.csv; echo 1 > last.pt; echo 1 >> log; touch data/ready
@@ -197,6 +201,10 @@ fn a_scheduled_run_and_its_jobs_pass_files_both_ways() {
 
 #[test]
 fn a_job_is_rejected_if_it_would_read_a_file_from_another_trial() {
+    if lacks_user_namespaces() {
+        return;
+    }
+
     let environment = TestEnvironment::new(
         "echo $1 > config
          if [ $1 = 1 ]; then start -- grep 1 config; touch ../signals/started; await ../signals/tried

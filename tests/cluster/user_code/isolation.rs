@@ -479,6 +479,10 @@ fn overlapping_scheduled_runs_are_isolated_unless_they_share_the_folder() {
 
 #[test]
 fn sagemaker_jobs_leave_nothing_on_the_host() {
+    if lacks_user_namespaces() {
+        return;
+    }
+
     let Some(python) = find_python("COHORT_MOTO_SERVER") else { return };
     let folder = new_scratch_dir();
     let dir = folder.join("c");
