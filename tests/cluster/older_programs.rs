@@ -208,7 +208,8 @@ fn a_job_is_rejected_if_it_would_read_a_file_from_another_trial() {
     let environment = TestEnvironment::new(
         "echo $1 > config
          if [ $1 = 1 ]; then start -- grep 1 config; touch ../signals/started; await ../signals/tried
-         else await ../signals/started; start -- cat config 2> ../signals/said || true; touch ../signals/tried
+         else await ../signals/started
+             start -- cat config 2> ../signals/said || true; touch ../signals/tried
          fi; echo score$1",
     );
     environment.tune("--param x=1,2 --minimize score --parallel 2");

@@ -11,7 +11,7 @@
 //! working/HASH/lock           held while a run starts or finishes
 //! working/HASH/journal.json   which run wrote which file (`journal.rs`)
 //! working/HASH/kept/RUN       file versions that would otherwise be lost, retained for a week
-//! working/HASH/kept/RUN.GEN.outside   the same for files in parent folders (`parents.rs`)
+//! working/HASH/kept/RUN.GEN.* the same for files in parent folders (`parents.rs`)
 //! working/HASH/runs/RUN.GEN
 //!    lock                     shared by the run's tasks
 //!    start.json               a snapshot of the user's folder at the run's start
@@ -146,9 +146,9 @@ struct FileSnapshot {
     is_shared: bool,
     /// The inode and timestamp of the run's copy or link, if there is no overlay.
     copy: Option<(u64, UnixNanos)>,
-    /// The file type and permissions. `None` if an earlier release took the snapshot.
+    /// The type and permissions that the run's version had at the start, if they were recorded.
     #[serde(default)]
-    mode: Option<u32>,
+    run_mode: Option<u32>,
 }
 
 impl FileSnapshot {
@@ -160,7 +160,7 @@ impl FileSnapshot {
             modified,
             is_shared: false,
             copy: None,
-            mode: Some(metadata.mode()),
+            run_mode: None,
         }
     }
 
@@ -326,19 +326,14 @@ impl WorkingFolder {
                 }
             };
 
-            let outside_entries = self.take_outside_entries(&run_dir);
-            let is_safe_to_delete = outside_entries.is_ok();
-            if let Err(error) = outside_entries.and_then(|entries| entries.install(notes)) {
-                report(format!(
-                    "not all files that `{}` wrote outside its folder are in place: {error}",
-                    run_dir.file_stem().unwrap_or_default().display()
-                ));
-                if !is_safe_to_delete {
-                    continue;
-                }
-            }
-
             let start = StartSnapshot::read(&run_dir);
+            let parents_result = match &start {
+                Some(start) if !start.is_overlay => {
+                    self.merge_parent_folders(&run_dir, start, notes)
+                }
+                _ => Ok(()),
+            };
+
             let run_with_overlay = start.as_ref().filter(|it| it.is_overlay).map(|it| &it.run.id);
             if let Some(id) = run_with_overlay
                 && let Some(missing_changes) = local_changes::find_missing(&run_dir)
@@ -372,6 +367,19 @@ impl WorkingFolder {
                 }
             }
 
+            if let Err(error) = parents_result {
+                let kept_copy = self.keep_copy(&run_dir);
+                report(format!(
+                    "not all files that `{}` wrote to parent folders are in place: {error}; copy \
+                     the others from `{}` within a week",
+                    run_dir.file_stem().unwrap_or_default().display(),
+                    kept_copy.as_deref().unwrap_or(&run_dir).display()
+                ));
+                if kept_copy.is_err() {
+                    continue;
+                }
+            }
+
             self.remove_run_dir(&run_dir);
         }
 
@@ -384,6 +392,19 @@ impl WorkingFolder {
             }
         }
         result
+    }
+
+    /// Moves what is left of a run's copy and its parent folders to the backups.
+    fn keep_copy(&self, run_dir: &Path) -> io::Result<PathBuf> {
+        let run_name = run_dir.file_name().unwrap_or_default().display();
+        let backup_dir = self.ledger_dir.join(format!("kept/{run_name}.copy"));
+        fs::create_dir_all(self.ledger_dir.join("kept"))?;
+        force_remove_dir(&backup_dir)?;
+        fs::rename(copy_path(run_dir, Path::new("/")), &backup_dir)?;
+
+        // The retention counts from now.
+        let _ = touch_without_following(&backup_dir);
+        Ok(backup_dir)
     }
 
     /// Deletes the directory of a merged run.

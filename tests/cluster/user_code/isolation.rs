@@ -38,6 +38,7 @@ echo $1 > best
 echo $1 > weights
 echo $1 > out/only-$1
 echo same >> results.csv
+echo $1 >> ../parent.csv
 test -e new.csv || echo x,y > new.csv
 echo 1,1 >> new.csv
 python3 -c "import sqlite3; c = sqlite3.connect('runs.db', 60); c.execute('insert into t values ($1)'); c.commit()"
@@ -54,6 +55,7 @@ python3 -c "import sqlite3; sqlite3.connect('runs.db').executescript('pragma jou
 "#;
 const INSPECT_SCRIPT: &str = r#"
 cat results.csv new.csv
+sort ../parent.csv
 ls out stale
 python3 -c "import sqlite3; print(*sqlite3.connect('runs.db').execute('select sum(x) from t').fetchone())"
 cat best .cohort/runs/*/working/*/kept/*/best | sort
@@ -149,7 +151,7 @@ fn run_and_check_search(wrapper: &[&str]) -> String {
     assert_eq!(
         run_shell(&folder.join("user"), INSPECT_SCRIPT),
         // The merged CSV files, the folder listings, the database sum, and every trial's `best`.
-        "given same same same x,y 1,1 1,1 1,1 out: only-1 only-2 only-3 stale: 6 1 2 3"
+        "given same same same x,y 1,1 1,1 1,1 1 2 3 out: only-1 only-2 only-3 stale: 6 1 2 3"
     );
     assert!(logs.contains("warning: this run has replaced"), "{logs}");
     logs

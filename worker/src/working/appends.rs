@@ -26,14 +26,15 @@ use sha2::{Digest, Sha256};
 use super::reads::FirstAccessWatcher;
 use super::view::{RunView, open_overlay_control};
 use super::watcher::WatcherEvent;
-use super::{StartSnapshot, WorkingFolder};
+use super::{StartSnapshot, WorkingFolder, copy_path};
 use crate::exec::namespace::upper_dir;
 use crate::exec::seccomp::{FileSyscall, SyscallListener, copy_descriptor};
 use crate::paths::normalize;
 use crate::tasks::run_folder::notes::LogNotes;
 
 /// Holds a NUL-terminated `LENGTH/PATH` entry per file. `LENGTH` is the size of the run's own
-/// version before the append, and is empty if the run had no version of its own.
+/// version before the append, and is empty if the run had no version of its own. `PATH` is absolute
+/// only for a file in a parent folder (`parents.rs`).
 const APPEND_LOG_FILE: &str = "appended";
 
 /// Held by the worker while it watches one process.
@@ -124,7 +125,6 @@ impl WorkingFolder {
             File::options().create(true).append(true).open(self.run_dir.join(APPEND_LOG_FILE))?;
         stream.write_all(&[1])?;
 
-        let roots = [self.copy_dir(), self.user_folder.clone()];
         let mut logged_paths = BTreeSet::new();
         while let Some(call) = syscalls.receive_until_exit() {
             let path = match call.decode_file_syscall() {
@@ -144,23 +144,39 @@ impl WorkingFolder {
                 None => PathBuf::new(),
             };
 
-            if let Some(relative_path) = roots.iter().find_map(|root| path.strip_prefix(root).ok())
-                && logged_paths.insert(relative_path.to_owned())
+            if let Some((logged_path, own_versions)) = self.locate_appended_file(&path)
+                && logged_paths.insert(logged_path.clone())
             {
-                let run_roots = [upper_dir(&self.run_dir), self.copy_dir()];
-                let run_metadata =
-                    run_roots.iter().find_map(|it| it.join(relative_path).symlink_metadata().ok());
+                let run_metadata = own_versions.iter().find_map(|it| it.symlink_metadata().ok());
                 let length =
                     run_metadata.filter(fs::Metadata::is_file).map(|it| it.len().to_string());
                 let length = format!("{}/", length.unwrap_or_default());
-                let entry =
-                    [length.as_bytes(), relative_path.as_os_str().as_bytes(), b"\0"].concat();
+                let entry = [length.as_bytes(), logged_path.as_os_str().as_bytes(), b"\0"].concat();
                 // Let the program continue even if the disk is full.
                 let _ = append_log.write_all(&entry);
             }
             syscalls.respond(&call, None);
         }
         Ok(())
+    }
+
+    /// Returns the path under which a file is logged, and the places where the run's own version
+    /// can be. Returns `None` for a file that the run shares anyway.
+    fn locate_appended_file(&self, path: &Path) -> Option<(PathBuf, Vec<PathBuf>)> {
+        let relative_to_folder = |folder: &Path| path.strip_prefix(folder).ok();
+        let to_entry = |relative_path: &Path| {
+            let run_roots = [upper_dir(&self.run_dir), self.copy_dir()];
+            (relative_path.to_owned(), run_roots.map(|root| root.join(relative_path)).to_vec())
+        };
+
+        if let Some(relative_path) = relative_to_folder(&self.copy_dir()) {
+            return Some(to_entry(relative_path));
+        }
+        // This comes before the user's folder, which often contains the ledger.
+        if let Some(from_root) = relative_to_folder(&copy_path(&self.run_dir, Path::new("/"))) {
+            return Some((Path::new("/").join(from_root), vec![path.to_owned()]));
+        }
+        relative_to_folder(&self.user_folder).map(to_entry)
     }
 }
 

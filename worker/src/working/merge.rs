@@ -29,7 +29,7 @@ use crate::file_copy::{copy_file, move_file};
 use crate::tasks::run_folder::notes::LogNotes;
 
 /// The suffixes of the auxiliary files that SQLite creates next to a database.
-const SQLITE_SUFFIXES: [&str; 3] = ["-wal", "-shm", "-journal"];
+pub(super) const SQLITE_SUFFIXES: [&str; 3] = ["-wal", "-shm", "-journal"];
 /// The read, write and execute bits of a mode.
 const ACCESS_BITS: u32 = 0o777;
 
@@ -442,21 +442,22 @@ impl<'a> Merger<'a> {
 
     /// Repeats a run's `chmod` of an existing file or folder, which changes no size or timestamp.
     fn merge_permissions(&self, path: &Path, run_metadata: &Metadata) {
-        let Some(old_mode) = self.snapshot_at_start(path).and_then(|it| it.mode) else { return };
+        let initial_mode = self.snapshot_at_start(path).and_then(|snapshot| snapshot.run_mode);
+        let Some(initial_mode) = initial_mode else { return };
+        let changed_bits = (run_metadata.mode() ^ initial_mode) & ACCESS_BITS;
+        if changed_bits == 0 || self.withheld_files.contains(&path_key(path)) {
+            return;
+        }
+
         let user_path = self.user_folder.join(path);
-        let is_as_before = user_path.symlink_metadata().is_ok_and(|it| it.mode() == old_mode);
-        let has_same_type = (run_metadata.mode() ^ old_mode) & libc::S_IFMT == 0;
-        if !is_as_before || !has_same_type || run_metadata.is_symlink() {
+        let Ok(user_metadata) = user_path.symlink_metadata() else { return };
+        let user_mode = user_metadata.mode();
+        let has_run_type = |mode: u32| (mode ^ run_metadata.mode()) & libc::S_IFMT == 0;
+        if !has_run_type(initial_mode) || !has_run_type(user_mode) || run_metadata.is_symlink() {
             return;
         }
 
-        // The run's folders start with full permissions for their owner.
-        let initial_mode = if run_metadata.is_dir() { old_mode | 0o700 } else { old_mode };
-        if (run_metadata.mode() ^ initial_mode) & ACCESS_BITS == 0 {
-            return;
-        }
-
-        let new_mode = old_mode & !ACCESS_BITS | run_metadata.mode() & ACCESS_BITS;
+        let new_mode = (user_mode & !changed_bits) | (run_metadata.mode() & changed_bits);
         if let Err(error) = fs::set_permissions(&user_path, fs::Permissions::from_mode(new_mode)) {
             self.notes.add(format!(
                 "warning: cannot change the permissions of `{}`: {error}",

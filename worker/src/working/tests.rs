@@ -99,7 +99,7 @@ fn new_entries_of_a_parent_folder_are_moved_there() {
     });
     for run in runs {
         let log = finish_run(run);
-        assert!(log.contains("best`, outside its folder"), "{log}");
+        assert!(log.contains("best`; the old file is kept for a week"), "{log}");
     }
 
     assert_eq!(
@@ -119,8 +119,36 @@ fn an_entry_that_cannot_be_moved_to_a_parent_folder_is_kept_and_fails_the_run() 
     fixture.run_in_user_folder("mkdir ../out");
 
     let error = run.release(&LogNotes::default()).expect_err("a folder is in the way").to_string();
-    let kept_file = error.rsplit('`').nth(1).expect("a path");
-    assert_eq!(fixture.run_in_user_folder(&format!("cat {kept_file} inside")), "1 2");
+    let kept_copy = error.rsplit('`').nth(1).expect("a path");
+    let script = format!("find {kept_copy} -name out -exec cat {{}} +; cat inside");
+    assert_eq!(fixture.run_in_user_folder(&script), "1 2");
+}
+
+#[test]
+fn a_rotated_file_in_a_parent_folder_keeps_its_content() {
+    let fixture = Fixture::new("echo 1 > ../previous; echo 2 > ../best");
+    let script = "mv ../best ../previous; echo 3 > ../best
+                  mkdir ../release; echo 4 > ../release/x; chmod -R a-w ../release";
+    finish_run(fixture.start_run("a", FolderIsolation::Run, script));
+
+    assert_eq!(fixture.run_in_user_folder("cat ../previous ../best ../release/x"), "2 3 4");
+}
+
+#[test]
+fn concurrent_runs_share_a_new_log_in_a_parent_folder_but_do_not_replace_a_database() {
+    let fixture = Fixture::new("true");
+    let [first_run, second_run] = ["a", "b"].map(|id| {
+        let script = format!(
+            "echo {id} >> ../runs.log; echo {id} > ../t.db-wal
+             echo 'SQLite format 3' | tr '\\n' '\\0' > ../t.db; echo {id} >> ../t.db; truncate -s 512 ../t.db"
+        );
+        fixture.start_run(id, FolderIsolation::Trial, &script)
+    });
+
+    assert_eq!(finish_run(first_run), "");
+    assert!(finish_run(second_run).contains("t.db` belongs to a database"));
+    let script = "cat ../runs.log ../t.db-wal; tr -d '\\0' < ../t.db";
+    assert_eq!(fixture.run_in_user_folder(script), "a b a SQLite format 3a");
 }
 
 #[test]

@@ -112,12 +112,19 @@ impl WorkingFolder {
         }
 
         let snapshots = entries.iter().map(|FolderEntry { path, metadata, is_shared, .. }| {
-            let copy = copies.get(path).copied();
+            let copy = copies.get(path).map(|it| {
+                let snapshot = FileSnapshot::from_metadata(it);
+                (snapshot.inode, snapshot.modified)
+            });
+            // The copy's file system may have changed the mode. See also `create_dir_like`.
+            let overlay_mode = metadata.mode() | if metadata.is_dir() { 0o700 } else { 0 };
+            let run_mode = Some(copies.get(path).map_or(overlay_mode, Metadata::mode));
             (
                 path_key(path),
                 FileSnapshot {
                     is_shared: *is_shared,
                     copy,
+                    run_mode,
                     ..FileSnapshot::from_metadata(metadata)
                 },
             )
@@ -270,11 +277,8 @@ impl WorkingFolder {
         user_folder_alias_in(&self.run_dir)
     }
 
-    /// Populates the run's copy. Returns the inode and modification time of each copy and link.
-    fn fill_copy(
-        &self,
-        entries: &mut [FolderEntry],
-    ) -> io::Result<BTreeMap<PathBuf, (u64, UnixNanos)>> {
+    /// Populates the run's copy. Returns the metadata of each copy and link.
+    fn fill_copy(&self, entries: &mut [FolderEntry]) -> io::Result<BTreeMap<PathBuf, Metadata>> {
         let copy = self.copy_dir();
         let user_folder_alias = self.user_folder_alias();
         // Clean up after a failed mount attempt.
@@ -286,7 +290,7 @@ impl WorkingFolder {
         fs::create_dir_all(&copy)?;
         self.link_parent_folders();
 
-        let mut inodes = BTreeMap::new();
+        let mut copies = BTreeMap::new();
         let mut remaining_bytes = MAX_COPIED_TOTAL_BYTES;
         for FolderEntry { path, metadata, is_expanded, is_shared } in entries {
             let from = self.user_folder.join(&*path);
@@ -305,10 +309,9 @@ impl WorkingFolder {
                 *is_shared = true;
             }
 
-            let snapshot = FileSnapshot::from_metadata(&to.symlink_metadata()?);
-            inodes.insert(path.clone(), (snapshot.inode, snapshot.modified));
+            copies.insert(path.clone(), to.symlink_metadata()?);
         }
-        Ok(inodes)
+        Ok(copies)
     }
 }
 
