@@ -50,7 +50,7 @@ impl CliError {
         if self.class != ExitClass::Unavailable || self.hint.is_some() {
             return self;
         }
-        self.with_hint(format!("`{id}` may still be running: `cluster follow {id}` shows it"))
+        self.with_hint(format!("`{id}` may still be running: check that before you start it again"))
     }
 
     /// Changes the message, for example to say where the mistake is.

@@ -109,14 +109,12 @@ fn find_site_folder(python: &Path) -> Result<PathBuf> {
         CliError::usage(format!("cannot use `{}`: {problem}", python.display())).with_hint(hint)
     };
 
-    if python.join("bin/python").is_file() {
-        let interpreter = python.join("bin/python");
-        return Err(failure(&format!("it is a folder; pass `{}`", interpreter.display())));
-    }
-
     let mut command = Command::new(python);
     command.args(["-c", SITE_FOLDER_SCRIPT]).stdin(Stdio::null());
-    let output = command.output().map_err(|error| failure(&error.to_string()))?;
+    let output = command.output().map_err(|error| match python.is_dir() {
+        true => failure("it is a folder"),
+        false => failure(&error.to_string()),
+    })?;
     if !output.status.success() {
         let stderr = String::from_utf8_lossy(&output.stderr);
         return Err(failure(stderr.lines().last().unwrap_or("it has failed")));

@@ -20,6 +20,9 @@ pub fn scratch_dir() -> PathBuf {
 /// Returns this user's folder in `parent`. A name that somebody else has taken is skipped, because
 /// its owner could read or replace the data.
 fn private_folder_in(parent: &Path) -> PathBuf {
+    // Otherwise the caller would create both folders, and with the default mode.
+    let _ = std::fs::create_dir_all(parent);
+
     let user = geteuid().as_raw();
     let mut folder = parent.join(format!("cohort-scratch-{user}"));
     for number in 2.. {
