@@ -33,6 +33,12 @@ KERNEL_ARGUMENTS = (
 )
 
 
+def can_use_kvm() -> bool:
+    # A virtual machine may have the device although its CPU cannot run guests.
+    cpu_flags = set(Path("/proc/cpuinfo").read_text().split())
+    return bool(cpu_flags & {"vmx", "svm"}) and os.access("/dev/kvm", os.R_OK | os.W_OK)
+
+
 def kernel_arguments(clock_slowdown: int) -> str:
     if clock_slowdown == 1:
         return KERNEL_ARGUMENTS
@@ -115,7 +121,7 @@ class Guest:
             f"ControlMaster auto\nControlPersist yes\nControlPath {self.folder}/ssh-%r\n"
         )
 
-        has_kvm = os.access("/dev/kvm", os.R_OK | os.W_OK)
+        has_kvm = can_use_kvm()
         options = [
             ("-accel", "kvm" if has_kvm else "tcg,thread=multi"),
             ("-cpu", "host" if has_kvm else "max,la57=off"),
