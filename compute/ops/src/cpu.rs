@@ -5,12 +5,15 @@ use std::sync::LazyLock;
 use pulp::Arch;
 
 /// Setting this environment variable to `1` stops training from using AVX-512 and AMX.
+#[cfg(target_arch = "x86_64")]
 const NO_AVX512_ENV: &str = "COHORT_NO_AVX512";
 
 /// Returns the widest SIMD instruction set that may be used.
 pub(crate) fn arch() -> Arch {
     static DETECTED_ARCH: LazyLock<Arch> = LazyLock::new(|| {
+        #[cfg(target_arch = "x86_64")]
         let avx512_disabled = std::env::var_os(NO_AVX512_ENV).is_some_and(|value| value == "1");
+
         // In pulp, `V4` is AVX-512 and `V3` is AVX2.
         match Arch::new() {
             #[cfg(target_arch = "x86_64")]
