@@ -4,10 +4,12 @@ Checkpoints go to files, so that one process can run many cases.
 """
 
 import contextlib
+import faulthandler
 import importlib.util
 import io
 import os
 import sys
+import time
 from pathlib import Path
 from unittest import mock
 
@@ -60,6 +62,12 @@ def expect_refusal(text, function, *arguments):
     else:
         raise AssertionError(f"not refused: {text}")
 
+
+# A hang shows where it is, before the test's time limit.
+faulthandler.dump_traceback_later(400, exit=True)
+if sys.version_info < (3, 11, 8):
+    # A loader's worker deadlocks if it is forked while a Gloo thread enters Python (CPython's gh-112275).
+    os.register_at_fork(before=lambda: time.sleep(0.02))
 
 os.environ.pop("COHORT_RANK_SOCKET", None)
 for name, options in CASES.items():
