@@ -28,10 +28,33 @@ const QUEUE_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Shows a job's events until it ends, and returns its last status.
 pub async fn follow_job(client: &ClusterClient, job: &str, json: bool) -> Result<JobStatus> {
-    show_job_events(client, job, json).await.map_err(|error| error.while_following(job))
+    let result = show_job_events(client, job, json, PastEvents::Show).await;
+    result.map_err(|error| error.while_following(job))
 }
 
-async fn show_job_events(client: &ClusterClient, job: &str, json: bool) -> Result<JobStatus> {
+/// Like [`follow_job`], but shows only the last status if the job has ended already.
+pub async fn follow_job_unless_ended(
+    client: &ClusterClient,
+    job: &str,
+    json: bool,
+) -> Result<JobStatus> {
+    let result = show_job_events(client, job, json, PastEvents::Skip).await;
+    result.map_err(|error| error.while_following(job))
+}
+
+/// What to do with the buffered events of a job that ends before the watch begins.
+#[derive(Clone, Copy, PartialEq)]
+enum PastEvents {
+    Show,
+    Skip,
+}
+
+async fn show_job_events(
+    client: &ClusterClient,
+    job: &str,
+    json: bool,
+    past_events: PastEvents,
+) -> Result<JobStatus> {
     let mut events = client.watch(job).await?;
     let mut view = ProgressView::new(json);
     let mut last_status: Option<JobStatus> = None;
@@ -52,6 +75,16 @@ async fn show_job_events(client: &ClusterClient, job: &str, json: bool) -> Resul
             }
         };
         let Some(event) = event.transpose()? else { break };
+
+        // The leader sends the current status first, so an ended job's steps come after it.
+        let is_final = matches!(&event, JobEvent::Status(status) if status.phase.is_terminal());
+        if is_final && last_status.is_none() && past_events == PastEvents::Show {
+            while let Some(Ok(past_event)) = events.next().await
+                && !matches!(past_event, JobEvent::Status(_))
+            {
+                view.show(&past_event);
+            }
+        }
 
         view.show(&event);
         if let JobEvent::Status(status) = event {

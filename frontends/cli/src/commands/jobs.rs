@@ -23,7 +23,7 @@ use crate::commands::listing::ListEntry;
 use crate::commands::{cost, library, record_lookup, results, runs};
 use crate::context::connect;
 use crate::error::{ErrorContext, Result};
-use crate::follow::{follow_job, format_failure, format_status, job_outcome};
+use crate::follow::{follow_job_unless_ended, format_failure, format_status, job_outcome};
 use crate::output;
 use crate::reader::RecordReader;
 
@@ -312,9 +312,8 @@ pub async fn watch(global: &GlobalArgs, name: &str) -> Result<()> {
     let workload_id =
         record_lookup::none_unless_unavailable(find_workload(&client, name, will_end).await)?
             .map(|record| format!("@{}", record.id));
-    let status = match follow_job(&client, workload_id.as_deref().unwrap_or(name), global.json)
-        .await
-    {
+    let job = workload_id.as_deref().unwrap_or(name);
+    let status = match follow_job_unless_ended(&client, job, global.json).await {
         Err(not_found) if not_found.class() == ExitClass::NotFound => {
             let entry = record_lookup::find_other_kind(&client, &WorkloadSpec::KINDS, name).await?;
             // Only records that report progress, in a `done` column, can be followed.

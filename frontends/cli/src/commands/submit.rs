@@ -20,7 +20,7 @@ use crate::commands::{cost, data, endpoints, jobs, library, registry, run, table
 use crate::context::{ClusterAccess, free_run_folder, load_config, local_run_folder};
 use crate::embedded::{EmbeddedCluster, EmbeddedOptions};
 use crate::error::{CliError, Result};
-use crate::follow::{follow_job, job_outcome};
+use crate::follow::{follow_job, follow_job_unless_ended, job_outcome};
 use crate::output;
 use crate::signals::{EXIT_INTERRUPTED, Signals};
 use crate::waiting::announce_if_slow;
@@ -133,7 +133,11 @@ async fn submit_job(global: &GlobalArgs, args: &SubmitArgs) -> Result<()> {
         return Ok(());
     };
     if args.follow {
-        let status = follow_job(&client, name, global.json).await?;
+        // With --resume, a job that has succeeded only prints its result again.
+        let status = match launched_run.record.status.phase.is_terminal() {
+            true => follow_job_unless_ended(&client, name, global.json).await?,
+            false => follow_job(&client, name, global.json).await?,
+        };
         return report_job_outcome(global, name, &status, &access).await;
     }
 
