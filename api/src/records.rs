@@ -266,6 +266,7 @@ pub struct JobStatus {
     pub model_version: Option<u32>,
     /// Addresses of the replicas of an endpoint that accept requests.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    #[serde(deserialize_with = "replicas::deserialize_addresses")]
     pub replicas: BTreeMap<Rank, SocketAddr>,
     /// The replicas whose workers have not connected to a new leader yet. They still get requests, but may be dead.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]

@@ -1,11 +1,12 @@
 //! The specification of the replicas that serve an endpoint variant.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 
 use super::placement::Placement;
-use crate::ids::{ModelId, Name};
+use crate::ids::{ModelId, Name, Rank};
 use crate::resources::InstanceType;
 use crate::spec::serving::ServingOptions;
 
@@ -79,5 +80,33 @@ impl ReplicasSpec {
     /// Returns the number of replicas.
     pub fn replicas(&self) -> u32 {
         self.replicas.unwrap_or(1)
+    }
+}
+
+/// Reads the replicas' addresses. Inside a tagged enum, such as an event, serde does not convert
+/// JSON's keys to numbers itself.
+pub(super) fn deserialize_addresses<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<BTreeMap<Rank, SocketAddr>, D::Error> {
+    let parse_entry = |(key, address): (String, SocketAddr)| {
+        let rank = key.parse().map_err(serde::de::Error::custom)?;
+        Ok((Rank(rank), address))
+    };
+    BTreeMap::deserialize(deserializer)?.into_iter().map(parse_entry).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::protocol::events::JobEvent;
+    use crate::records::JobStatus;
+
+    #[test]
+    fn a_status_event_keeps_the_addresses_of_replicas() {
+        let replicas = BTreeMap::from([(Rank(10), SocketAddr::from(([127, 0, 0, 1], 80)))]);
+        let event = JobEvent::Status(Box::new(JobStatus { replicas, ..JobStatus::default() }));
+
+        let json = serde_json::to_string(&event).expect("JSON");
+        assert_eq!(serde_json::from_str::<JobEvent>(&json).expect("an event"), event);
     }
 }

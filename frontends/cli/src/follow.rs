@@ -26,7 +26,8 @@ const LINE_INTERVAL: Duration = Duration::from_secs(5);
 /// How often to ask the leader why work is waiting.
 const QUEUE_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Shows a job's events until it ends, and returns its last status.
+/// Shows a job's events until it ends, and returns its last status. Pass `@ID`: once the job has
+/// ended, its name may select the endpoint that serves its model.
 pub async fn follow_job(client: &ClusterClient, job: &str, json: bool) -> Result<JobStatus> {
     let result = show_job_events(client, job, json, PastEvents::Show).await;
     result.map_err(|error| error.while_following(job))

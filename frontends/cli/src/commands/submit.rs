@@ -20,7 +20,7 @@ use crate::commands::{cost, data, endpoints, jobs, library, registry, run, table
 use crate::context::{ClusterAccess, free_run_folder, load_config, local_run_folder};
 use crate::embedded::{EmbeddedCluster, EmbeddedOptions};
 use crate::error::{CliError, Result};
-use crate::follow::{follow_job, follow_job_unless_ended, job_outcome};
+use crate::follow::{follow_job, job_outcome};
 use crate::output;
 use crate::signals::{EXIT_INTERRUPTED, Signals};
 use crate::waiting::announce_if_slow;
@@ -133,11 +133,8 @@ async fn submit_job(global: &GlobalArgs, args: &SubmitArgs) -> Result<()> {
         return Ok(());
     };
     if args.follow {
-        // With --resume, a job that has succeeded only prints its result again.
-        let status = match launched_run.record.status.phase.is_terminal() {
-            true => follow_job_unless_ended(&client, name, global.json).await?,
-            false => follow_job(&client, name, global.json).await?,
-        };
+        let id = format!("@{}", launched_run.record.id);
+        let status = follow_job(&client, &id, global.json).await?;
         return report_job_outcome(global, name, &status, &access).await;
     }
 
@@ -184,15 +181,19 @@ pub async fn resume(global: &GlobalArgs, args: &ResumeArgs) -> Result<()> {
     {
         return super::label::resume(global, &client, job, args.follow).await;
     }
-    match transform::find(&client, name).await?.filter(|_| args.overrides.is_empty()) {
+    let id = match transform::find(&client, name).await?.filter(|_| args.overrides.is_empty()) {
         Some(transform_record) if args.follow => {
             transform::resume(&client, transform_record).await?;
             return transform::watch(global, &client, name).await;
         }
-        Some(transform_record) => transform::resume(&client, transform_record).await?,
+        Some(transform_record) => {
+            transform::resume(&client, transform_record).await?;
+            print_queued_again(global, name);
+            return Ok(());
+        }
         None => resume_with_overrides(&client, name, &args.overrides).await?,
-    }
-    report_resumed(global, &access, &client, name, args.follow).await
+    };
+    report_resumed(global, &access, &client, name, &id, args.follow).await
 }
 
 /// Returns the state folder for a local resume. The folder may be new if the store is configured
@@ -222,7 +223,8 @@ async fn follow_adopted(
     let name = &adopted_run.record.name;
     let client = &client.in_project(adopted_run.record.project());
     if !args.attach {
-        return report_resumed(global, access, client, name.as_str(), args.follow).await;
+        let id = &adopted_run.record.id;
+        return report_resumed(global, access, client, name.as_str(), id, args.follow).await;
     }
 
     let final_status = run::follow_output(
@@ -243,20 +245,26 @@ async fn report_resumed(
     access: &ClusterAccess,
     client: &ClusterClient,
     name: &str,
+    id: &api::Name,
     should_follow: bool,
 ) -> Result<()> {
-    let is_job = super::record_lookup::none_unless_unavailable(client.job(name).await)?.is_some();
-    if should_follow {
-        let status = follow_job(client, name, global.json).await?;
-        if !is_job {
-            return job_outcome(name, &status);
-        }
-        return report_job_outcome(global, name, &status, access).await;
+    if !should_follow {
+        print_queued_again(global, name);
+        return Ok(());
     }
 
+    let id = format!("@{id}");
+    let is_job = super::record_lookup::none_unless_unavailable(client.job(&id).await)?.is_some();
+    let status = follow_job(client, &id, global.json).await?;
+    if !is_job {
+        return job_outcome(name, &status);
+    }
+    report_job_outcome(global, name, &status, access).await
+}
+
+fn print_queued_again(global: &GlobalArgs, name: &str) {
     let document = serde_json::json!({ "job": name, "state": "queued" });
     output::print_result(global, &document, &format!("`{name}` is queued again"));
-    Ok(())
 }
 
 /// Resumes a command if necessary, then follows its output as `cluster run` does.
@@ -388,7 +396,8 @@ async fn follow_or_stop(
     name: &str,
     signals: &mut Signals,
 ) -> Result<JobStatus> {
-    let follow_future = follow_job(client, name, global.json);
+    let id = format!("@{}", client.job(name).await?.1.id);
+    let follow_future = follow_job(client, &id, global.json);
     tokio::pin!(follow_future);
     tokio::select! {
         status = &mut follow_future => return status,
@@ -430,17 +439,17 @@ async fn resume_unless_done(
     Ok(())
 }
 
-/// Resumes a job or a command. Only jobs accept `overrides`.
+/// Resumes a job or a command, and returns its id. Only jobs accept `overrides`.
 async fn resume_with_overrides(
     client: &ClusterClient,
     name: &str,
     overrides: &[String],
-) -> Result<()> {
+) -> Result<api::Name> {
     crate::retired::warn_about_settings(None, overrides);
     match client.resume(name, spec_with_overrides(client, name, overrides).await?).await {
         Err(error @ client::ClientError::NotFound(_)) => Err(CliError::from(error)
             .with_hint("`cluster store runs` lists the runs of other clusters")),
-        result => Ok(result.map(drop)?),
+        result => Ok(result?.id),
     }
 }
 
