@@ -102,6 +102,7 @@ def extract_included_items() -> None:
 def build_fuzzers(programs: list[str]) -> None:
     """Builds the given fuzz targets, or all of them if the list is empty."""
     extract_included_items()
+    shutil.copy(HERE / "manifest.toml", HERE / "Cargo.toml")
     shutil.copy(ROOT / "Cargo.lock", HERE)
     env = os.environ | {"CARGO_TARGET_DIR": str(TARGET_DIR), "RUSTC_WRAPPER": str(HERE / "rustc")}
     env["PATH"] += f":{CACHE_DIR}/bin"
