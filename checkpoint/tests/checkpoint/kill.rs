@@ -71,6 +71,7 @@ fn a_killed_writer_leaves_only_complete_checkpoints() {
     let no_references = ShardReferences::default();
     let mut complete_count = 0;
     let mut interrupted = Vec::new();
+    let mut slowdown = 1;
 
     // Each launch of the writer is a new generation, with its own checkpoint folders.
     for generation in 1..=KILLS {
@@ -86,8 +87,11 @@ fn a_killed_writer_leaves_only_complete_checkpoints() {
         assert!(started, "the writer ended early");
 
         // A save takes about 10 ms, and longer on a busy machine. The maximum delay grows by 3 ms
-        // per launch, so that some saves complete even there.
-        std::thread::sleep(Duration::from_micros(rng.next() % (3_000 * generation)));
+        // per launch, so that some saves complete even there. An emulated CPU needs more still.
+        if generation > KILLS / 2 && complete_count == 0 {
+            slowdown = (slowdown * 2).min(32);
+        }
+        std::thread::sleep(Duration::from_micros(rng.next() % (3_000 * generation * slowdown)));
         writer.kill().expect("killed");
         let status = writer.wait().expect("reaped");
         assert!(!status.success() && status.code().is_none(), "it ended by itself: {status}");
