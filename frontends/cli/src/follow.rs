@@ -43,7 +43,7 @@ pub async fn follow_job_unless_ended(
     result.map_err(|error| error.while_following(job))
 }
 
-/// What to do with the buffered events of a job that ends before the watch begins.
+/// Whether to print the steps and checkpoints of a job that has ended before the client connects.
 #[derive(Clone, Copy, PartialEq)]
 enum PastEvents {
     Show,
