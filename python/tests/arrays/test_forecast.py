@@ -3,14 +3,17 @@ end to end.
 """
 
 import calendar
+import json
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 
 import numpy
 import pytest
 
+from cohort.algorithms.automl.forecast import evaluation
 from cohort.algorithms.automl.forecast.forecaster import Forecaster, compute_quantile_margins
 from cohort.algorithms.automl.forecast.frequency import Frequency, infer_frequency
+from cohort.algorithms.automl.forecast.known import KnownColumn, KnownRows
 from cohort.algorithms.automl.forecast.lags import ForecastQueries, LagFeaturizer
 from cohort.algorithms.automl.forecast.prepared import build_search_data
 from cohort.algorithms.automl.forecast.rows import min_series_length, split_series
@@ -201,7 +204,9 @@ def test_holdout_values_do_not_leak_into_training_and_trends_are_extrapolated():
 
     scores = original.forecaster.scores(original.tested.lagged, numpy.zeros(20))
     assert scores == pytest.approx(values[180:], abs=0.01)
-    assert list(original.tested.lagged.naive) == list(numpy.tile(values[173:180], 3)[:20])
+    assert list(original.tested.lagged.simple_forecast("last-season")) == list(
+        numpy.tile(values[173:180], 3)[:20]
+    )
 
 
 @pytest.mark.parametrize("count", [300, 20_000])
@@ -219,6 +224,8 @@ def test_a_short_request_is_completed_only_with_earlier_values(tmp_path):
     forecaster.save(tmp_path, [Series((), numpy.arange(500.0), 0, 0)])
     restored, stored_series = Forecaster.read(tmp_path)
     assert restored == forecaster
+    # Earlier releases wrote and expect a file without these fields.
+    assert not {"known", "method"} & json.loads((tmp_path / "forecast.json").read_text()).keys()
 
     for day, expected in (
         (500, [498, 499, -1]),
@@ -233,3 +240,109 @@ def test_a_short_request_is_completed_only_with_earlier_values(tmp_path):
 
     distant_request = Series((), numpy.array([-1.0]), 900 * 86_400, 0)
     assert restored.completed(distant_request, stored_series[()]) is distant_request
+
+
+KNOWN_COLUMNS = [KnownColumn("price", None, False), KnownColumn("event", ["", "fair"], True)]
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_known_features_see_no_later_target_and_no_other_series(seed):
+    rng = numpy.random.default_rng(seed)
+    horizon = int(rng.integers(1, 40))
+    series = [
+        replace(it, known=1.0 * rng.integers(2, size=(len(it.values) + horizon, 2)))
+        for it in random_series(rng, horizon)
+    ]
+    lags = LagFeaturizer.of(DAILY, horizon, int(rng.integers(5, 2000)))
+    forecaster = Forecaster(["t", "y"], "date", DAILY, lags, [0.5], True, known=KNOWN_COLUMNS)
+    origins = [int(rng.integers(len(it.values))) for it in series]
+    queries = ForecastQueries.every(range(len(series)), origins, horizon)
+    together = forecaster.featurize(series, queries).known
+    assert together.shape[1] == sum(len(it.feature_categories) for it in KNOWN_COLUMNS)
+
+    for index, (item, origin) in enumerate(zip(series, origins, strict=True)):
+        history = replace(
+            item, values=item.values[: origin + 1], known=item.known[: origin + 1 + horizon]
+        )
+        alone = forecaster.featurize([history], ForecastQueries.every([0], [origin], horizon))
+        numpy.testing.assert_array_equal(alone.known, together[index * horizon :][:horizon])
+
+
+def test_known_values_in_one_step_are_merged():
+    hours = numpy.array([0, 5, 50, 60, 200])
+    cells = numpy.array([[2, 0], [4, 1], [7, 0], [numpy.nan, 0], [9, 0]])
+    rows = KnownRows(KNOWN_COLUMNS, [()], numpy.zeros(5, int), 3600 * hours, cells)
+    history = Series((), numpy.ones(2), 0, 0)
+
+    (series,) = rows.attach([history], replace(DAILY, is_rounded=True), 1)
+    numpy.testing.assert_array_equal(series.known, [[3, 1], [numpy.nan, numpy.nan], [7, 0]])
+
+
+def random_walks(rng, count):
+    return 100 + rng.normal(size=(count, 200)).cumsum(axis=1)
+
+
+def random_walks_that_move_together(rng, count):
+    return random_walks(rng, count) + rng.normal(size=200).cumsum()
+
+
+def noisy_weeks(rng, count):
+    return 100 + 20 * (numpy.arange(200) % 7 > 4) + 3 * rng.normal(size=(count, 200))
+
+
+def score_simple_method(values, method, horizon=10):
+    """Returns the scored test and validation splits, and the horizon."""
+    lags = LagFeaturizer.of(DAILY, horizon, 190)
+    forecaster = Forecaster(["s", "t", "y"], "date", DAILY, lags, [0.5], True)
+    series = [Series((str(index),), it, 0, 0) for index, it in enumerate(values)]
+    data = build_search_data(forecaster, series, Target("y", "", "mae"), 2000, 0)
+
+    def scored(split):
+        scores = split.lagged.simple_forecast(method)
+        return evaluation.ScoredSplit(split, scores, scores[:, None], [0.5])
+
+    return scored(data.tested), scored(data.validation), horizon
+
+
+@pytest.mark.parametrize(
+    ("generate", "count", "method"),
+    [
+        (random_walks, 1, "last-value"),
+        (random_walks, 20, "last-value"),
+        (random_walks_that_move_together, 20, "last-value"),
+        (noisy_weeks, 1, "last-season"),
+    ],
+)
+def test_intervals_cover_the_expected_error_without_being_too_wide(generate, count, method):
+    runs = [
+        score_simple_method(generate(numpy.random.default_rng(seed), count), method)
+        for seed in range(60)
+    ]
+    errors = numpy.array([test.metrics("mae")["mae"] for test, _, _ in runs])
+    low, high = numpy.array([evaluation.score_intervals(*it)["mae"] for it in runs]).T
+
+    assert ((low < errors.mean()) & (errors.mean() < high)).mean() >= 0.85
+    ideal_width = 2 * 1.96 * numpy.log(errors).std()
+    assert numpy.median(numpy.log(high / low)) < 1.6 * ideal_width
+
+
+@pytest.mark.parametrize(
+    ("generate", "method", "verdict", "baseline"),
+    [
+        (random_walks, "last-value", "tie", "the last value"),
+        (random_walks, "long-term-mean", "worse", "the last value"),
+        (noisy_weeks, "last-value", "worse", "the last season"),
+        (lambda rng, count: 9 + rng.normal(size=(count, 200)), "long-term-mean", "better", None),
+        (
+            lambda rng, count: 5.0 * (rng.random((count, 200)) < 0.2),
+            "long-term-mean",
+            "worse",
+            "always 0",
+        ),
+    ],
+)
+def test_the_check_uses_the_strongest_baseline(generate, method, verdict, baseline):
+    splits = score_simple_method(generate(numpy.random.default_rng(0), 40), method)
+    check = evaluation.check_against_baseline(*splits, has_season=True, metric="mae")
+    assert (check["verdict"], check["passed"]) == (verdict, verdict != "worse")
+    assert baseline in (None, check["baseline"]["name"])

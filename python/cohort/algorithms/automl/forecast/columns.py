@@ -3,7 +3,7 @@
 import itertools
 import re
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 import numpy
@@ -13,6 +13,8 @@ from ....flows.table import FlowTable
 from ....reading import zones
 from ....reading.database import NUMERIC_TYPES
 from ..draft import parse_column_names
+from ..features import MAX_CATEGORIES
+from .known import MIN_EMPTY_FRACTION, KnownColumn, KnownRows
 from .series import Observations
 
 TIME_TYPES = ("date", "timestamp")
@@ -25,10 +27,16 @@ class ForecastColumns:
     series: list[str]
     time: str
     target: str
+    # The columns whose future values are known in advance.
+    known: list[str] = field(default_factory=list)
+
+    @property
+    def history_names(self) -> list[str]:
+        return [*self.series, self.time, self.target]
 
     @property
     def names(self) -> list[str]:
-        return [*self.series, self.time, self.target]
+        return [*self.history_names, *self.known]
 
 
 def is_year_column(table: FlowTable, name: str) -> bool:
@@ -79,20 +87,48 @@ def find_columns(table: FlowTable, settings: Mapping[str, Any]) -> ForecastColum
         raise InputError(
             f"the time column {format_value(time)} has no dates ({reason}), expected times such as 2024-01-31"
         )
-    return ForecastColumns(series, time, target)
+
+    columns = ForecastColumns(series, time, target)
+    columns.known = list(dict.fromkeys(parse_column_names(table, settings["known"])))
+    check_known_columns(table, columns)
+    return columns
+
+
+def check_known_columns(table: FlowTable, columns: ForecastColumns) -> None:
+    for name in columns.known:
+        column = table.column(name)
+        if name in columns.history_names:
+            raise InputError(
+                f"--known has {format_value(name)}, expected columns other than the target, the time column "
+                "and --series"
+            )
+        if column.type not in (*NUMERIC_TYPES, "text", "boolean"):
+            raise InputError(
+                f"the known column {format_value(name)} has the type {column.type}, expected numbers or "
+                "categories: remove it from --known, or derive a number from it in a flow"
+            )
+
+
+def time_sql(table: FlowTable, columns: ForecastColumns, is_local: bool) -> str:
+    """Returns SQL for a row's Unix seconds. With `is_local`, zoned times use their local clock instead of UTC."""
+    time = table.column(columns.time)
+    sql = zones.local_time_sql(time) if is_local else time.sql
+    if time.type not in TIME_TYPES:
+        sql = f"make_date({sql}::INTEGER, 1, 1)"
+    return f"floor(epoch({sql}))::BIGINT"
+
+
+def key_sql(table: FlowTable, columns: ForecastColumns) -> str:
+    cells = (f"{zones.text_output_sql(table.column(it))}::VARCHAR" for it in columns.series)
+    return f"[{', '.join(cells)}]::VARCHAR[]"
 
 
 def read(table: FlowTable, columns: ForecastColumns, is_local: bool) -> Observations:
-    """Reads the observations. With `is_local`, zoned times use their local clock time instead of UTC."""
+    """Reads the rows that have both a time and a target value."""
     time = table.column(columns.time)
     value = table.column(columns.target).sql
-    time_sql = zones.local_time_sql(time) if is_local else time.sql
-    if time.type not in TIME_TYPES:
-        time_sql = f"make_date({time_sql}::INTEGER, 1, 1)"
-
     rows = f"{table.sql} WHERE {time.sql} NOT NULL AND isfinite({value}::DOUBLE)"
-    cells = (f"{zones.text_output_sql(table.column(it))}::VARCHAR" for it in columns.series)
-    key = f"[{', '.join(cells)}]::VARCHAR[]"
+    key = key_sql(table, columns)
     keys = table.db.all(f"SELECT DISTINCT {key} FROM {rows} ORDER BY 1")
     if not keys:
         raise InputError(
@@ -101,9 +137,54 @@ def read(table: FlowTable, columns: ForecastColumns, is_local: bool) -> Observat
 
     arrays = table.db.connection.execute(
         f"SELECT dense_rank() OVER (ORDER BY {key}) - 1 AS owner, "
-        f"floor(epoch({time_sql}))::BIGINT AS time, {value}::DOUBLE AS value FROM {rows}"
+        f"{time_sql(table, columns, is_local)} AS time, {value}::DOUBLE AS value FROM {rows}"
     ).fetchnumpy()
     return Observations.of([tuple(it) for (it,) in keys], *map(numpy.asarray, arrays.values()))
+
+
+def describe_known_column(table: FlowTable, name: str, rows: str) -> KnownColumn:
+    """Collects a known column's categories from `rows`, and checks that it has values."""
+    column = table.column(name)
+    text = f"coalesce({zones.text_output_sql(column)}::VARCHAR, '')"
+    (empty_fraction,) = table.db.one(f"SELECT avg(({text} = '')::INTEGER) FROM {rows}")
+    if empty_fraction == 1:
+        raise InputError(
+            f"the known column {format_value(name)} is empty in all rows that have a target, expected its "
+            "past values too"
+        )
+
+    allows_empty = empty_fraction >= MIN_EMPTY_FRACTION
+    if column.type in NUMERIC_TYPES:
+        return KnownColumn(name, None, allows_empty)
+
+    counts = table.db.all(
+        f"SELECT {text}, count(*) FROM {rows} GROUP BY 1 ORDER BY 2 DESC, 1 LIMIT {MAX_CATEGORIES}"
+    )
+    return KnownColumn(name, [it for it, _ in counts if it or allows_empty], allows_empty)
+
+
+def read_known(table: FlowTable, columns: ForecastColumns, is_local: bool) -> KnownRows:
+    rows = f"{table.sql} WHERE {table.column(columns.time).sql} NOT NULL"
+    rows_with_target = f"{rows} AND {table.column(columns.target).sql} NOT NULL"
+    known_columns = [describe_known_column(table, it, rows_with_target) for it in columns.known]
+
+    key = key_sql(table, columns)
+    keys = table.db.all(f"SELECT DISTINCT {key} FROM {rows} ORDER BY 1")
+    selected = [f"dense_rank() OVER (ORDER BY {key}) - 1", time_sql(table, columns, is_local)]
+    for known in known_columns:
+        column = table.column(known.name)
+        if known.categories is None:
+            selected.append(f"coalesce({column.sql}::DOUBLE, 'NaN')")
+        else:
+            selected.append(f"coalesce({zones.text_output_sql(column)}::VARCHAR, '')")
+
+    aliases = ", ".join(f"{sql} AS c{index}" for index, sql in enumerate(selected))
+    arrays = table.db.connection.execute(f"SELECT {aliases} FROM {rows}").fetchnumpy()
+    owners, times, *cells = map(numpy.asarray, arrays.values())
+    encoded = [column.encode(it) for column, it in zip(known_columns, cells, strict=True)]
+    return KnownRows(
+        known_columns, [tuple(it) for (it,) in keys], owners, times, numpy.column_stack(encoded)
+    )
 
 
 def suggest_series_columns(table: FlowTable, columns: ForecastColumns) -> str:
@@ -117,7 +198,7 @@ def suggest_series_columns(table: FlowTable, columns: ForecastColumns) -> str:
     candidates = {
         name: it
         for name, it in table.columns.items()
-        if name not in columns.names and it.type in ("text", "integer", "boolean")
+        if name not in columns.history_names and it.type in ("text", "integer", "boolean")
     }
     min_distinct = 0.99 * count_distinct(*key_columns, table.column(columns.target).sql)
     cardinalities = {

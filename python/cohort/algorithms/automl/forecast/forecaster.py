@@ -14,7 +14,8 @@ from typing import Any
 import numpy
 
 from .frequency import Frequency
-from .lags import LagFeatures, LagFeaturizer, fill_nan
+from .known import KnownColumn, known_features
+from .lags import ForecastQueries, LagFeatures, LagFeaturizer, fill_nan
 from .series import Series, SeriesKey
 
 FORECASTER_FILE = "forecast.json"
@@ -99,10 +100,20 @@ class Forecaster:
     limits: list[float] = field(default_factory=list)
     # Quantile offsets for each step and quantile level, in units of the spread.
     margins: list[list[float]] = field(default_factory=list)
+    # The columns that follow `columns` in the prepared table.
+    known: list[KnownColumn] = field(default_factory=list)
+    # One of `SIMPLE_METHODS` if that method replaces the ensemble, and otherwise empty.
+    method: str = ""
 
     @property
     def names(self) -> list[str]:
         return [f"p{100 * it:g}" for it in self.levels]
+
+    def featurize(self, series: Sequence[Series], queries: ForecastQueries) -> LagFeatures:
+        lagged = self.lags(self.frequency, series, queries)
+        if self.known:
+            lagged.known = known_features(self.known, self.lags, series, queries, lagged)
+        return lagged
 
     def start(self, lagged: LagFeatures) -> Any:
         """Returns the forecast before the ensemble's correction, in units of the spread."""
@@ -115,13 +126,17 @@ class Forecaster:
         """
         base = self.start(lagged)[:, None]
         past = soft_log(numpy.hstack([base, lagged.guesses - base, lagged.past]), 2)
-        return numpy.column_stack([past, lagged.future, codes]).astype("float32")
+        return numpy.column_stack([past, lagged.future, lagged.known, codes]).astype("float32")
 
     def correction(self, outputs: numpy.ndarray) -> Any:
         return self.bend * numpy.sinh(numpy.clip(outputs, *self.limits) / self.bend)
 
     def scores(self, lagged: LagFeatures, outputs: numpy.ndarray) -> Any:
         """Returns the point forecasts. A series that is too short is forecast at its current level."""
+        if self.method:
+            is_too_short = numpy.isnan(lagged.spread)
+            return numpy.where(is_too_short, lagged.level, lagged.simple_forecast(self.method))
+
         change = fill_nan(lagged.spread, 0) * (self.start(lagged) + self.correction(outputs))
         return self.clip_negative(lagged.level + change, lagged.has_negative)
 
@@ -144,8 +159,20 @@ class Forecaster:
             for item, tail_start in zip(series, tail_starts, strict=True)
         ]
 
-        (folder / FORECASTER_FILE).write_text(json.dumps(asdict(self) | {"series": series_index}))
-        numpy.savez_compressed(folder / HISTORY_FILE, values=numpy.hstack(tails))
+        arrays = {"values": numpy.hstack(tails)}
+        if self.known:
+            known_tails = [
+                item.known[tail_start : len(item.values)]
+                for item, tail_start in zip(series, tail_starts, strict=True)
+            ]
+            arrays["known"] = numpy.vstack(known_tails)
+
+        # Older releases reject these fields, but can serve any model that does not need them.
+        fields = {
+            name: it for name, it in asdict(self).items() if it or name not in ("known", "method")
+        }
+        (folder / FORECASTER_FILE).write_text(json.dumps(fields | {"series": series_index}))
+        numpy.savez_compressed(folder / HISTORY_FILE, **arrays)
 
     @classmethod
     def read(cls, folder: Path) -> tuple[Forecaster, dict[SeriesKey, Series]]:
@@ -154,14 +181,17 @@ class Forecaster:
         offset = 0
         with numpy.load(folder / HISTORY_FILE) as arrays:
             values = arrays["values"]
+            known = arrays.get("known")
         for key, anchor, anchored, size in fields.pop("series"):
-            history[tuple(key)] = Series(
-                tuple(key), values[offset : (offset := offset + size)], anchor, anchored
-            )
+            tail = slice(offset, offset + size)
+            known_tail = None if known is None else known[tail]
+            history[tuple(key)] = Series(tuple(key), values[tail], anchor, anchored, known_tail)
+            offset += size
 
         fields |= {
             "frequency": Frequency(**fields["frequency"]),
             "lags": LagFeaturizer(**fields["lags"]),
+            "known": [KnownColumn(**it) for it in fields.get("known", ())],
         }
         return cls(**fields), history
 
@@ -182,4 +212,10 @@ class Forecaster:
 
         values = numpy.hstack([numpy.full(missing_steps, numpy.nan), series.values])
         values[positions[is_used]] = history.values[is_used]
-        return replace(series, values=values, anchored=series.anchored + missing_steps)
+        extended = replace(series, values=values, anchored=series.anchored + missing_steps)
+        if self.known:
+            earlier = numpy.full((missing_steps, len(self.known)), numpy.nan)
+            is_earlier = (positions >= 0) & (positions < missing_steps)
+            earlier[positions[is_earlier]] = history.known[is_earlier]
+            extended.known = numpy.vstack([earlier, series.known])
+        return extended

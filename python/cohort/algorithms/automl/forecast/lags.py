@@ -21,6 +21,8 @@ if TYPE_CHECKING:
 # The spread is undefined for a series with fewer recent values.
 MIN_RECENT_VALUES = 3
 RECENT_LAGS = 6
+# The columns of `LagFeatures.simple`. A model that does not beat these methods is replaced by the best of them.
+SIMPLE_METHODS = ("last-value", "last-season", "long-term-median", "long-term-mean")
 # Limits the number of history values held in memory at once.
 MAX_BATCH_CELLS = 2_000_000
 # Maps each calendar feature to (longest step, shortest history, extractor). With less history, a model would use
@@ -84,14 +86,19 @@ class LagFeatures:
     # In the target's units. The spread is NaN if the series is too short.
     level: Any
     spread: Any
-    # The value one season earlier, or else the last value.
-    naive: Any
+    # The forecast of each of `SIMPLE_METHODS`. Without a season, the last season is the last value.
+    simple: Any
     has_negative: Any
     # In units of the spread: several simple forecasts, and other features of the history.
     guesses: Any
     past: Any
     # The number of steps ahead, and the calendar features of the forecast time.
     future: Any
+    # The features of the known columns, which `Forecaster.featurize` fills in.
+    known: Any
+
+    def simple_forecast(self, method: str) -> Any:
+        return self.simple[:, SIMPLE_METHODS.index(method)]
 
 
 @dataclass
@@ -161,10 +168,11 @@ class LagFeaturizer:
             [queries.steps, *(CALENDAR_FEATURES[it][2](times) for it in self.parts)]
         )
 
-        level, spread, naive, has_negative, simple_forecasts, past = map(
+        level, spread, simple, has_negative, guesses, past = map(
             numpy.concatenate, zip(*batches, strict=True)
         )
-        return LagFeatures(level, spread, naive, has_negative, simple_forecasts, past, future)
+        known = numpy.empty((len(future), 0), "float32")
+        return LagFeatures(level, spread, simple, has_negative, guesses, past, future, known)
 
     def featurize_history(
         self, past: numpy.ndarray, origin_indices: numpy.ndarray, steps: numpy.ndarray
@@ -174,6 +182,7 @@ class LagFeaturizer:
         recent = past[:, : self.window]
         latest = first(past)
         level = fill_nan(mean(recent[:, :level_window]), latest)
+        averages = [it(past)[origin_indices] for it in (median, mean)]
         spread = mean(abs(recent - mean(recent)[:, None]))
         # Treat a spread at the level of rounding error as zero.
         spread[spread <= 1e-9 * abs(level)] = 0
@@ -252,7 +261,7 @@ class LagFeaturizer:
         return (
             level[origin_indices],
             spread[origin_indices],
-            naive,
+            numpy.column_stack([latest[origin_indices], naive, *averages]),
             (past < 0).any(axis=1)[origin_indices],
             forecast_matrix,
             numpy.column_stack(history_features).astype("float32"),

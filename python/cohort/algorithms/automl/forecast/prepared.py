@@ -21,7 +21,7 @@ from ....flows.table import FlowTable
 from ....monitor.tables import literal
 from ....reading import Frame, zones
 from ....reading.database import NUMERIC_TYPES, quoted
-from ..draft import FlowDrafter, format_flow
+from ..draft import FlowDrafter, format_flow, parse_column_names
 from ..features import MAX_CATEGORIES, FeatureEncoder
 from ..loading import LabeledRows
 from ..mixing import select_greedily
@@ -29,8 +29,10 @@ from ..prepared import PreparedData, open_sources
 from ..target import CLASSIFICATION_METRICS, Target
 from . import columns, frequency
 from .columns import ForecastColumns
+from .example import example_request, example_rows
 from .forecaster import Forecaster, soft_log
 from .frequency import DAY, Frequency, format_time
+from .known import KnownColumn
 from .lags import MIN_RECENT_VALUES, ForecastQueries, LagFeatures, LagFeaturizer
 from .recent import keep_recent_rows
 from .rows import min_series_length, split_series, true_values
@@ -51,6 +53,8 @@ class ForecastSplit:
     lagged: LagFeatures
     # In the target's units.
     truth: Any
+    # The time of each origin in `queries`.
+    origin_times: Any
 
     @property
     def normalized_truth(self) -> Any:
@@ -61,7 +65,7 @@ class ForecastSplit:
             self.queries, which=self.queries.which[mask], steps=self.queries.steps[mask]
         )
         lagged = LagFeatures(**{name: it[mask] for name, it in vars(self.lagged).items()})
-        return ForecastSplit(queries, lagged, self.truth[mask])
+        return ForecastSplit(queries, lagged, self.truth[mask], self.origin_times)
 
 
 @dataclass(kw_only=True)
@@ -112,12 +116,13 @@ def check(settings: Mapping[str, Any], paths: Mapping[str, Path], flow: Settings
 
 def draft_forecast_flow(table: FlowTable, settings: Mapping[str, Any]) -> FlowDrafter:
     draft = FlowDrafter(table, settings)
+    may_be_numbers = [table.target, *parse_column_names(table, settings["known"])]
     for column in table.source.layout["columns"]:
         name = column["name"]
         majority_type = column.get("usual")
         is_time = majority_type in columns.TIME_TYPES and settings["time_column"] in ("", name)
         if column.get("doubt") and (
-            majority_type in NUMERIC_TYPES if name == table.target else is_time
+            majority_type in NUMERIC_TYPES if name in may_be_numbers else is_time
         ):
             kind = majority_type if is_time else "number"
             reason = "A few cells do not match the column type."
@@ -168,9 +173,11 @@ def serving_table(
 
 
 def read(
-    table: FlowTable, forecast_columns: ForecastColumns, requested_frequency: str
-) -> tuple[Frequency, list[Series], list[str]]:
-    """Returns the frequency, the series, and warnings about rows that were merged, moved or dropped."""
+    table: FlowTable, forecast_columns: ForecastColumns, requested_frequency: str, horizon: int
+) -> tuple[Frequency, list[Series], list[KnownColumn], list[str]]:
+    """Returns the frequency, the series, the known columns, and warnings about rows that were merged, moved or
+    dropped.
+    """
 
     def read_with_frequency(is_local: bool) -> tuple[Frequency, Any]:
         observations = columns.read(table, forecast_columns, is_local)
@@ -186,11 +193,21 @@ def read(
     # Start with local clock times.
     step, observations = read_with_frequency(True)
     # Sub-daily steps are regular in UTC, whereas days follow the local clock.
-    if table.column(forecast_columns.time).offset and step.length < DAY:
+    uses_utc = bool(table.column(forecast_columns.time).offset) and step.length < DAY
+    if uses_utc:
         step, observations = read_with_frequency(False)
 
     series, messages = observations.series(step)
-    if missing := table.rows - len(observations.times):
+    known_columns = []
+    used_rows = len(observations.times)
+    if forecast_columns.known:
+        known_rows = columns.read_known(table, forecast_columns, not uses_utc)
+        series = known_rows.attach(series, step, horizon)
+        known_columns = known_rows.columns
+        # Rows without a target are expected here, because they carry the future values.
+        used_rows = len(known_rows.times)
+
+    if missing := table.rows - used_rows:
         messages.append(
             f"the time or the target is missing in {format_count(missing, 'row')}: these rows are dropped"
         )
@@ -199,7 +216,7 @@ def read(
         messages.append(
             f"{gaps:,} of {steps:,} steps have no value, and are treated as unknown: if they mean 0, add rows with 0"
         )
-    return step, series, messages
+    return step, series, known_columns, messages
 
 
 def build_search_data(
@@ -228,9 +245,12 @@ def build_search_data(
 
     def build_split(queries: ForecastQueries, is_test: bool = False) -> ForecastSplit:
         if len(queries.which):
-            split = ForecastSplit(
-                queries, lags(forecaster.frequency, series, queries), true_values(series, queries)
-            )
+            anchors, anchored = numpy.array([(it.anchor, it.anchored) for it in series])[
+                queries.owners
+            ].T
+            origin_times = forecaster.frequency.times(anchors, queries.origins - anchored)
+            lagged = forecaster.featurize(series, queries)
+            split = ForecastSplit(queries, lagged, true_values(series, queries), origin_times)
             # A constant series is always forecast at its level, so it is useless for training.
             mask = ~numpy.isnan(split.truth) & (is_test | (split.lagged.spread > 0))
             if mask.any():
@@ -272,11 +292,18 @@ def build_search_data(
     forecaster.limits = numpy.quantile(labels, [0.001, 0.999]).clip(-5 * bend, 5 * bend).tolist()
 
     series_column = matrices[0].shape[1] - 1
-    history_width = series_column - train.lagged.future.shape[1]
+    known_start = series_column - train.lagged.known.shape[1]
+    history_width = known_start - train.lagged.future.shape[1]
     features_by_column = {
         target.name: [*range(history_width)],
-        time: [*range(history_width, series_column)],
+        time: [*range(history_width, known_start)],
     }
+    categories: list[list[str] | None] = [None] * known_start
+    for column in forecaster.known:
+        first_feature = len(categories)
+        categories += column.feature_categories
+        features_by_column[column.name] = [*range(first_feature, len(categories))]
+    categories.append([json.dumps(series[index].key) for index in longest])
 
     train_value_count = sum(
         int((~numpy.isnan(it.values[:end])).sum())
@@ -302,9 +329,7 @@ def build_search_data(
         # The flow's text, which the caller fills in.
         "",
         report,
-        FeatureEncoder(
-            [*[None] * series_column, [json.dumps(series[index].key) for index in longest]]
-        ),
+        FeatureEncoder(categories),
         # A forecast has no classes.
         None,
         LabeledRows(numpy.vstack(matrices[:2]), labels.clip(*forecaster.limits)),
@@ -338,21 +363,6 @@ def check_length(series: Sequence[Series], step: Frequency, horizon: int) -> int
     return steps
 
 
-def example_request(
-    table: FlowTable, forecast_columns: ForecastColumns, required_columns: list[str]
-) -> Settings:
-    """Returns the latest row as an example request. The model extends it with its stored history."""
-    source = (table.source.columns[it] for it in required_columns)
-    cells = ", ".join(
-        it.sql if it.type in NUMERIC_TYPES else f"{zones.text_output_sql(it)}::VARCHAR"
-        for it in source
-    )
-    time, value = (table.column(it).sql for it in (forecast_columns.time, forecast_columns.target))
-    rows = f"{table.sql} WHERE {value} NOT NULL ORDER BY {time} DESC NULLS LAST, place LIMIT 1"
-    query = f"SELECT {cells} FROM {table.source.sql} WHERE place = (SELECT place FROM {rows})"
-    return dict(zip(required_columns, table.db.one(query), strict=True))
-
-
 def prepare_forecast(
     settings: Mapping[str, Any],
     paths: Mapping[str, Path],
@@ -381,7 +391,9 @@ def prepare_forecast(
 
         forecast_columns = columns.find_columns(table, settings)
         recent_rows, size_messages = keep_recent_rows(table, forecast_columns, horizon, may_sample)
-        step, series, messages = read(recent_rows, forecast_columns, settings["frequency"])
+        step, series, known_columns, messages = read(
+            recent_rows, forecast_columns, settings["frequency"], horizon
+        )
         messages += size_messages
         steps = check_length(series, step, horizon)
         time_type = table.column(forecast_columns.time).type
@@ -390,7 +402,13 @@ def prepare_forecast(
         )
         if unused_columns := [it for it in table.columns if it not in forecast_columns.names]:
             notes.append(
-                f"a forecast uses only the target's history, not {format_list(unused_columns)}"
+                f"the forecast does not use {format_list(unused_columns)}: add a column to --known if its "
+                "future values are known in advance"
+            )
+        if known_columns:
+            notes.append(
+                f"the scores assume exact future values of {format_list(forecast_columns.known)}; a request "
+                f"supplies them in {format_count(horizon, 'row')} per series with an empty target"
             )
 
         with attribute_errors(len(flow.get("steps") or ()), "the result"):
@@ -400,7 +418,15 @@ def prepare_forecast(
 
     is_positive = all(numpy.nanmin(it.values) >= 0 for it in series)
     lags = LagFeaturizer.of(step, horizon, steps - horizon)
-    forecaster = Forecaster(forecast_columns.names, time_type, step, lags, levels, is_positive)
+    forecaster = Forecaster(
+        forecast_columns.history_names,
+        time_type,
+        step,
+        lags,
+        levels,
+        is_positive,
+        known=known_columns,
+    )
     target = Target(forecast_columns.target, "regression", settings["metric"] or "mae")
 
     # Allow a few seconds for loading the libraries.
@@ -433,9 +459,12 @@ def prepare_forecast(
             "frequency": str(step),
             "time_column": forecast_columns.time,
             "series_columns": forecast_columns.series,
+            "known_columns": forecast_columns.known,
             "series": len(series),
             "history": lags.lookback,
             "quantiles": levels,
         },
     }
+    if known_columns and (rows := example_rows(example_row, forecaster)):
+        data.report["example_rows"] = rows
     return data

@@ -25,6 +25,9 @@ class Series:
     # A time on the series' grid, and its index into `values`, which may be negative.
     anchor: int
     anchored: int
+    # The cells of the known columns, with one row per step of `values` and of the horizon after it. None if there
+    # are no such columns.
+    known: Any = None
 
     def times(self, frequency: Frequency, indices: numpy.ndarray | int) -> Any:
         return frequency.times(self.anchor, indices - self.anchored)

@@ -17,6 +17,7 @@ from ...flow import serve as flow
 from .. import serve as table
 from .forecaster import Forecaster
 from .frequency import DAY, to_datetime64, to_epoch_seconds
+from .known import UNSEEN, KnownRows
 from .lags import MIN_RECENT_VALUES, ForecastQueries
 from .series import Observations, Series, SeriesKey, describe_series
 
@@ -58,6 +59,8 @@ class Served(table.Served):
         lags = self.forecaster.lags
         step = str(self.forecaster.frequency)
         details = {"horizon": lags.horizon, "frequency": step, "history": lags.lookback}
+        if self.forecaster.known:
+            details["known"] = [it.name for it in self.forecaster.known]
         return {**self.inputs, "answers": {"kind": "forecast", **details}}
 
     def points(self, rows: list[Any]) -> tuple[Observations, dict[SeriesKey, str]]:
@@ -70,7 +73,11 @@ class Served(table.Served):
                 f"no row has both {format_value(time)} and {format_value(target)}: send the known history, "
                 "and the response contains the steps that follow it"
             )
-        if missing := len(rows) - len(valid_rows):
+        # With known columns, rows without a target carry the future values.
+        used_rows = (
+            [it for it in rows if it[-2] is not None] if self.forecaster.known else valid_rows
+        )
+        if missing := len(rows) - len(used_rows):
             tables.notes.append(
                 f"the time or the target is missing in {format_count(missing, 'row')}: these rows are dropped"
             )
@@ -84,7 +91,17 @@ class Served(table.Served):
             "no value, so no forecast",
         )
 
-        time_strings = [it[-2] for it in valid_rows]
+        times, zones = self.parse_times([it[-2] for it in valid_rows])
+        last_zone_by_series = {
+            tuple(valid_rows[index][:-2]): zones[index] for index in times.argsort()
+        }
+        return Observations.of(
+            list(keys), series_indices, times, numpy.array([float(it[-1]) for it in valid_rows])
+        ), last_zone_by_series
+
+    def parse_times(self, time_strings: list[str]) -> tuple[Any, list[str]]:
+        """Returns the times on the model's clock, and the UTC offset of each."""
+        time = self.forecaster.columns[-2]
         if invalid_times := [
             it for it in time_strings if not it[:4].isdigit() or it[4:5] not in ("", "-")
         ]:
@@ -96,15 +113,25 @@ class Served(table.Served):
         # Steps shorter than a day are regular in UTC. Longer steps follow the local clock.
         if self.forecaster.frequency.length < DAY:
             times -= [utc_offset_seconds(it) for it in zones]
+        return times, zones
 
-        last_zone_by_series = {
-            tuple(valid_rows[index][:-2]): zones[index] for index in times.argsort()
-        }
-        return Observations.of(
-            list(keys), series_indices, times, numpy.array([float(it[-1]) for it in valid_rows])
-        ), last_zone_by_series
+    def known_rows(self, rows: list[Any]) -> KnownRows:
+        """Reads the known columns, which follow the target in each row."""
+        columns = self.forecaster.known
+        time_index = len(self.forecaster.columns) - 2
+        rows = [it for it in rows if it[time_index] is not None]
+        keys: dict[SeriesKey, int] = {}
+        owners = numpy.array([keys.setdefault(tuple(it[:time_index]), len(keys)) for it in rows])
+        times, _ = self.parse_times([it[time_index] for it in rows])
 
-    def series(self, points: Observations) -> list[Series]:
+        encoded = []
+        for index, column in enumerate(columns, time_index + 2):
+            encoded.append(column.encode([it[index] for it in rows]))
+            if column.categories is not None:
+                tables.unknown_categories[column.name] = int((encoded[-1] == UNSEEN).sum())
+        return KnownRows(columns, list(keys), owners, times, numpy.column_stack(encoded))
+
+    def series(self, points: Observations, rows: list[Any]) -> list[Series]:
         forecaster = self.forecaster
         if conflict := points.describe_conflict():
             raise InputError(conflict)
@@ -116,6 +143,12 @@ class Served(table.Served):
 
         request_series, warnings = points.series(forecaster.frequency, forecaster.lags.lookback)
         tables.notes += warnings
+        if forecaster.known:
+            known_rows = self.known_rows(rows)
+            grid = (forecaster.frequency, forecaster.lags.horizon)
+            request_series = known_rows.attach(request_series, *grid)
+            known_rows.check_future(request_series, *grid)
+
         extended_series = [
             forecaster.completed(it, self.training_history[it.key])
             if it.key in self.training_history
@@ -146,8 +179,8 @@ class Served(table.Served):
         step = forecaster.frequency
         lags = forecaster.lags
         try:
-            points, zones = self.points(rows)
-            series = self.series(points)
+            points, zones = self.points([it[: len(forecaster.columns)] for it in rows])
+            series = self.series(points, rows)
         except InputError as error:
             raise RequestError(400, str(error)) from None
 
@@ -164,10 +197,13 @@ class Served(table.Served):
         queries = ForecastQueries.every(
             range(len(series)), [len(it.values) - 1 for it in series], lags.horizon
         )
-        lag_features = lags(step, series, queries)
-        series_codes = self.features.codes[-1]
-        codes = numpy.array([series_codes.get(json.dumps(it.key), numpy.nan) for it in series])
-        outputs = super().predict(forecaster.features(lag_features, codes[queries.which]), model)
+        lag_features = forecaster.featurize(series, queries)
+        outputs = numpy.zeros(len(queries.which))
+        if not forecaster.method:
+            series_codes = self.features.codes[-1]
+            codes = numpy.array([series_codes.get(json.dumps(it.key), numpy.nan) for it in series])
+            features = forecaster.features(lag_features, codes[queries.which])
+            outputs = super().predict(features, model)
         scores = forecaster.scores(lag_features, outputs)
 
         numbers = numpy.column_stack([scores, forecaster.quantiles(lag_features, scores)])

@@ -10,10 +10,11 @@ import numpy
 from ... import ALGORITHM_FILE, pictures
 from ...job import Job
 from ...peers import Peers
-from ...results import Evaluation
 from ..training import Training, TrainingResult
+from . import evaluation
+from .evaluation import ScoredSplit
 from .forecaster import compute_quantile_margins
-from .prepared import PreparedSeries
+from .prepared import ForecastSplit, PreparedSeries
 from .series import describe_series
 
 MAX_CHARTS = 4
@@ -27,15 +28,10 @@ class ForecastTraining(Training):
         super().__init__(job, data, start_time, may_sample)
         self.prepared: PreparedSeries = data
         self.forecaster = self.prepared.forecaster
+        self.has_season = bool(self.forecaster.lags.seasons)
 
     def compute_metrics(self, truth: numpy.ndarray, scores: numpy.ndarray) -> dict[str, float]:
-        metrics = Evaluation("", truth, scores).metrics()
-        metrics["mse"] = metrics["rmse"] ** 2
-        if truth.any():
-            # The weighted absolute percentage error.
-            metrics["wape"] = metrics["mae"] / float(abs(truth).mean())
-        # R² would mostly reflect the differences in scale between the series.
-        return {name: it for name, it in metrics.items() if name != "r2" or name == self.metric}
+        return evaluation.compute_metrics(truth, scores, self.metric)
 
     def measure(self, labels: numpy.ndarray, outputs: numpy.ndarray) -> dict[str, float]:
         """Scores the validation split, which is the only fold."""
@@ -46,12 +42,18 @@ class ForecastTraining(Training):
         )
 
     def baseline(self) -> dict[str, Any]:
+        """Scores the baseline that does best in the test."""
         test_split = self.prepared.tested
-        name = "the seasonal naive forecast" if self.forecaster.lags.seasons else "the last value"
-        return {
-            "name": name,
-            "test": self.compute_metrics(test_split.truth, test_split.lagged.naive),
-        }
+        name = evaluation.strongest_baseline(test_split, self.has_season, self.metric)
+        forecast = evaluation.baseline_forecasts(test_split, self.has_season)[name]
+        return {"name": name, "test": self.compute_metrics(test_split.truth, forecast)}
+
+    def seasonal_baseline(self) -> dict[str, Any]:
+        """Scores the baseline of the metric `gain`, which saved pipelines compare with their `min_gain`."""
+        test_split = self.prepared.tested
+        name = "the last season" if self.has_season else "the last value"
+        forecast = test_split.lagged.simple_forecast("last-season")
+        return {"name": name, "test": self.compute_metrics(test_split.truth, forecast)}
 
     def importances(self) -> list[tuple[str, float]]:
         """Returns permutation importances for the whole forecast, not just the ensemble's correction."""
@@ -78,34 +80,77 @@ class ForecastTraining(Training):
 
         forecaster = self.forecaster
         validation = self.prepared.validation
-        test_split = self.prepared.tested
+        ensemble_scores = forecaster.scores(validation.lagged, result.validation)
+        if method := evaluation.choose_simple_method(validation, ensemble_scores, self.metric):
+            self.use_simple_method(method, result.report)
+
         scores = forecaster.scores(validation.lagged, result.validation)
-        levels = forecaster.levels
         errors = (validation.truth - scores) / validation.lagged.spread
         forecaster.margins = compute_quantile_margins(
-            errors, validation.queries.steps, forecaster.lags.horizon, levels, self.metric == "mae"
+            errors,
+            validation.queries.steps,
+            forecaster.lags.horizon,
+            forecaster.levels,
+            self.metric == "mae",
         )
         forecaster.save(self.job.model, self.prepared.series)
 
-        result.test = forecaster.scores(test_split.lagged, result.test)
-        for name, split, forecasts in (
-            ("validation", validation, scores),
-            ("test", test_split, result.test),
-        ):
-            result.report[name] = metrics = self.compute_metrics(split.truth, forecasts)
-            residuals = split.truth[:, None] - forecaster.quantiles(split.lagged, forecasts)
-            if split.truth.any():
-                losses = numpy.maximum(residuals * levels, residuals * (numpy.array(levels) - 1))
-                # The weighted quantile loss.
-                metrics["wql"] = float(2 * losses.mean() / abs(split.truth).mean())
-            # The quantiles were calibrated on the validation split, so their coverage is informative only on the
-            # test split.
-            if name == "test" and len(levels) > 1:
-                metrics["coverage"] = float(
-                    ((residuals[:, 0] >= 0) & (residuals[:, -1] <= 0)).mean()
-                )
-                self.check_coverage(metrics["coverage"], levels[-1] - levels[0])
+        result.test = forecaster.scores(self.prepared.tested.lagged, result.test)
+        result.report |= self.evaluate(
+            self.scored(self.prepared.tested, result.test), self.scored(validation, scores)
+        )
         return result
+
+    def use_simple_method(self, method: str, report: dict[str, Any]) -> None:
+        """Replaces the ensemble with a simple method, in the forecaster and in the search's report."""
+        self.forecaster.method = method
+        validation = self.prepared.validation
+        scores = validation.lagged.simple_forecast(method)
+        candidate = {
+            "name": method,
+            "family": "simple",
+            "settings": {},
+            "validation": self.compute_metrics(validation.truth, scores),
+            "weight": 1.0,
+            "seconds": 0.0,
+        }
+        report["candidates"] = [candidate, *(it | {"weight": 0} for it in report["candidates"])]
+        target = self.rows.target.name
+        report["importances"] = [(name, float(name == target)) for name in self.rows.origins]
+
+        message = f"no trained model was clearly better in validation, so the forecast uses the simple method `{method}`"
+        if self.forecaster.known:
+            message += ", which ignores the known columns"
+        if self.metric == "mae" and numpy.mean(scores == 0) > 0.5:
+            message += "; it is mostly 0, so use --metric rmse if you need the mean"
+        self.job.log(f"note: {message}")
+        self.rows.report["notes"].append(message)
+
+    def scored(self, split: ForecastSplit, scores: numpy.ndarray) -> ScoredSplit:
+        quantiles = self.forecaster.quantiles(split.lagged, scores)
+        return ScoredSplit(split, scores, quantiles, self.forecaster.levels)
+
+    def evaluate(self, test: ScoredSplit, validation: ScoredSplit) -> dict[str, Any]:
+        """Returns the report's scores, their intervals and the deployment check."""
+        horizon = self.forecaster.lags.horizon
+        levels = self.forecaster.levels
+        test_metrics = test.metrics(self.metric)
+        # The quantiles were calibrated on the validation split, so their coverage is informative only on the test
+        # split.
+        if len(levels) > 1:
+            test_metrics["coverage"] = test.ratios()["coverage"].value
+            self.check_coverage(test_metrics["coverage"], levels[-1] - levels[0])
+
+        intervals = evaluation.score_intervals(test, validation, horizon)
+        return {
+            "validation": validation.metrics(self.metric),
+            "test": test_metrics,
+            "intervals": {name: intervals[name] for name in test_metrics if name in intervals},
+            "seasonal_baseline": self.seasonal_baseline(),
+            "check": evaluation.check_against_baseline(
+                test, validation, horizon, self.has_season, self.metric
+            ),
+        }
 
     def check_coverage(self, coverage: float, expected: float) -> None:
         names = self.forecaster.names
