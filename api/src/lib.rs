@@ -19,6 +19,7 @@ pub mod exit;
 pub mod fingerprint;
 mod hex;
 pub mod histogram;
+pub mod ignored;
 pub mod json;
 pub mod json_path;
 mod lock;

@@ -641,6 +641,7 @@ fn leader_options(config: &ClusterConfig, is_active: bool) -> LeaderOptions {
         grace_ms: config.coordinator.grace_period.as_millis(),
         should_reconcile: is_active,
         store_uri: config.store_uri(),
+        refuse_ignored_protections: config.coordinator.refuse_ignored_protections,
         cluster_id: config.cluster.id.clone(),
         heartbeat: TimeSpan(lease / HEARTBEATS_PER_LEASE),
         retention_ms: Some(config.coordinator.retention.as_millis()).filter(|ms| *ms > 0),

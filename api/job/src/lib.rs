@@ -15,6 +15,7 @@ pub mod document;
 mod error_message;
 pub mod flight;
 pub mod ids;
+pub mod ignored;
 pub mod job;
 pub mod limit;
 pub mod origin;

@@ -5,6 +5,8 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use crate::ignored::IgnoredSetting;
+
 /// Provenance that a client adds to a spec. It has no effect on training.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -15,6 +17,9 @@ pub struct Origin {
     /// The original run, if this is a rerun.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub repeats: Option<Box<OriginalRun>>,
+    /// The settings of the request or file that have no effect.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub ignored_settings: Vec<IgnoredSetting>,
 }
 
 impl Origin {

@@ -309,25 +309,6 @@ impl AlgorithmSchema {
         Ok(resolved_values)
     }
 
-    /// Returns a warning for each hyperparameter that is set but has no effect.
-    pub fn ignored_value_warnings(
-        &self,
-        job_values: &BTreeMap<String, HyperparameterValue>,
-    ) -> Vec<String> {
-        let ignored_parameters = self
-            .hyperparameters
-            .iter()
-            .filter(|it| it.ignored && job_values.contains_key(&it.name));
-        ignored_parameters
-            .map(|parameter| {
-                format!(
-                    "hyperparameter `{}` has no effect here. {}",
-                    parameter.name, parameter.description
-                )
-            })
-            .collect()
-    }
-
     /// Returns whether a job can mix `train` with further channels named `train-NAME`.
     pub(crate) fn can_mix_channels(&self) -> bool {
         matches!(self.engine, Engine::Network)

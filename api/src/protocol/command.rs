@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::ids::{Generation, Name, NodeId};
+use crate::ignored::IgnoredSettingsChange;
 use crate::protocol::events::ModelArtifact;
 use crate::protocol::query::Query;
 use crate::protocol::stored::{AdoptRequest, RunFilter, StoredRun};
@@ -292,6 +293,9 @@ pub struct ApplyRequest {
     /// Tags that are added or replaced.
     #[serde(default)]
     pub tags: BTreeMap<String, String>,
+    /// How the record's list of ignored settings changes.
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub ignored_settings: IgnoredSettingsChange,
     /// The record's complete spec.
     pub spec: Value,
 }
@@ -304,6 +308,7 @@ impl ApplyRequest {
             name,
             expected: Precondition::Any,
             tags: BTreeMap::new(),
+            ignored_settings: IgnoredSettingsChange::default(),
             spec,
         }
     }

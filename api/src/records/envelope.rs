@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::ids::Name;
+use crate::ignored::IgnoredSetting;
 use crate::is_default;
 
 /// The project of records that specify no project, such as records from earlier releases.
@@ -67,6 +68,9 @@ pub struct Record<Spec, Status, Id = String> {
     #[serde(default, skip_serializing_if = "is_default")]
     #[serde(rename = "desired")]
     pub desired_state: DesiredState,
+    /// The settings that the user has asked for, and that have no effect.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub ignored_settings: Vec<IgnoredSetting>,
     /// The requested configuration.
     pub spec: Spec,
     /// The observed state.
@@ -94,6 +98,7 @@ impl<Spec, Status, Id> Record<Spec, Status, Id> {
             created_ms: 0,
             revision: 0,
             desired_state: DesiredState::Running,
+            ignored_settings: Vec::new(),
             spec,
             status,
         }

@@ -63,6 +63,8 @@ pub struct LeaderOptions {
     pub should_reconcile: bool,
     /// The store's URI.
     pub store_uri: String,
+    /// Whether to reject a user's workload that asks for a protection that it does not get.
+    pub refuse_ignored_protections: bool,
 }
 
 /// Something the leader has to react to.

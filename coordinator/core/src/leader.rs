@@ -46,6 +46,7 @@ mod gang_tracker;
 mod goodput;
 mod gpu_memory;
 mod idle;
+mod ignored;
 mod index;
 mod leadership;
 mod ledger;

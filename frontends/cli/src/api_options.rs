@@ -19,6 +19,7 @@ pub fn from_host(
         store,
         staging_dir,
         instance_types: Default::default(),
+        refuse_ignored_protections: false,
         catalogue: Default::default(),
         algorithms: algorithms::algorithm_schemas().into(),
         convert_model: |algorithm, folder| {

@@ -42,6 +42,7 @@ pub fn build_frontends(
         catalogue: catalogue.clone(),
         keys: keys.clone(),
         instance_types: config.instance_types.clone(),
+        refuse_ignored_protections: config.coordinator.refuse_ignored_protections,
         ..api_options::from_host(offload_host.clone())
     };
 

@@ -33,6 +33,7 @@ use tonic::transport::Channel;
 
 use crate::coordinators::{CoordinatorPool, REQUEST_TIMEOUT, STATUS_TIMEOUT};
 use crate::error::{ClientError, Result};
+use crate::ignored::IgnoredSettingsReport;
 use crate::isolated_folder::IsolatedFolder;
 use crate::patience::Patience;
 use crate::points::Outbox;
@@ -54,6 +55,8 @@ pub struct ClusterClient {
     prints_notices: bool,
     /// The request id for all commands, or `None` to generate a new one for each.
     request_id: Option<String>,
+    /// The ignored settings to attach to the records that this client writes.
+    pub(crate) ignored_settings: Option<Arc<IgnoredSettingsReport>>,
 }
 
 impl std::fmt::Debug for ClusterClient {
@@ -115,6 +118,7 @@ impl ClusterClient {
             isolated_folder: None,
             prints_notices: false,
             request_id: None,
+            ignored_settings: None,
         };
 
         Ok(client.as_caller(match store::Credential::parse(keys.current_token().reveal()) {
@@ -139,7 +143,8 @@ impl ClusterClient {
     #[inline(never)]
     fn send<'a>(&'a self, command: &'a Command) -> BoxFuture<'a, Result<Vec<u8>>> {
         Box::pin(async move {
-            let command_json = serde_json::to_vec(command);
+            let amended = self.ignored_settings.as_ref().and_then(|it| it.attach_to(command));
+            let command_json = serde_json::to_vec(amended.as_ref().unwrap_or(command));
             let command_json =
                 command_json.map_err(|error| ClientError::Invalid(error.to_string()))?;
             let request_id =

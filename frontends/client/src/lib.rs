@@ -10,6 +10,7 @@ mod cost;
 mod entry;
 mod error;
 pub mod features;
+mod ignored;
 mod isolated_folder;
 mod join;
 pub mod lineage;

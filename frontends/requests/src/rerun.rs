@@ -79,7 +79,8 @@ impl RerunRequest<'_> {
     ) -> Result<RerunJob> {
         let mut original_job =
             JobSpec { name: self.name, experiment: Some(self.experiment), ..job.clone() };
-        (original_job.origin, original_job.marks) = Default::default();
+        let ignored_settings = std::mem::take(&mut original_job.origin).ignored_settings;
+        original_job.marks = None;
         let sagemaker_request = original_job.requested.take();
         remove_scheduler_tags(&mut original_job.tags);
 
@@ -109,7 +110,7 @@ impl RerunRequest<'_> {
             false => check_base_model_exists(client, &original_job).await?,
         }
 
-        let origin = build_origin(self.original, status, &channels);
+        let origin = Origin { ignored_settings, ..build_origin(self.original, status, &channels) };
         Ok(RerunJob { job, base_model_changed, original_job, sagemaker_request, origin })
     }
 
@@ -125,6 +126,7 @@ impl RerunRequest<'_> {
         let (mut command, ambiguity_warnings) =
             changes::apply_to_command(command.clone(), self.name, self.overrides)?;
         let mut origin = build_origin(self.original, status, &command.channels);
+        origin.ignored_settings = std::mem::take(&mut command.origin.ignored_settings);
         let id = &self.original.id;
 
         let mut report = source::restore(
@@ -188,5 +190,9 @@ fn build_origin(original: &Run, status: &JobStatus, channels: &BTreeMap<String, 
         packages: original.packages_digest().map(str::to_owned),
         image: status.provenance.image.clone(),
     };
-    Origin { git: original.git().cloned().map(Box::new), repeats: Some(Box::new(original_run)) }
+    Origin {
+        git: original.git().cloned().map(Box::new),
+        repeats: Some(Box::new(original_run)),
+        ignored_settings: Vec::new(),
+    }
 }

@@ -46,6 +46,8 @@ pub struct ApiOptions {
     pub staging_dir: PathBuf,
     /// The instance types defined in cluster.toml.
     pub instance_types: BTreeMap<String, InstanceSize>,
+    /// Whether to refuse protections that Cohort cannot give, instead of reporting them.
+    pub refuse_ignored_protections: bool,
     /// The pretrained models.
     pub catalogue: Catalogue,
     /// The built-in algorithms.

@@ -53,6 +53,7 @@ impl TestCluster {
             buckets: BucketBackend::Folder(self.folder.path().join("buckets")),
             staging_dir: self.folder.path().join("published"),
             instance_types: self.config.instance_types.clone(),
+            refuse_ignored_protections: false,
             catalogue: Default::default(),
             algorithms: [].into(),
             convert_model: |_, _| Ok(()),

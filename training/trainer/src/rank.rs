@@ -129,16 +129,10 @@ fn run(
 
     let store_config = store;
     let store = Store::open(&store_config, &store_config.uri).map_err(SaveError::from)?;
-    let algorithm = algorithms::find_algorithm(&spec.algorithm)?;
     let training = open_task(control, &assignment, &store_config, &store)?;
     let channel_reports = training.reports();
     // A spare is a standby process that waits to replace a lost rank.
     if assignment.rank.0 == 0 && !assignment.spare {
-        algorithm
-            .schema()
-            .ignored_value_warnings(&spec.hyperparameters)
-            .iter()
-            .for_each(|line| println!("{line}"));
         channel_reports.iter().for_each(|report| println!("{report}"));
         control.report(&RankReport::Data { channels: channel_reports })?;
     }

@@ -176,11 +176,28 @@ fn transform_as_replica(task: &TaskId, assignment: &Assignment) -> Option<Assign
         })),
         serving: Default::default(),
         queue_key: None,
+        ignored_settings: Vec::new(),
     }))
 }
 
 impl TaskProgram {
     pub(crate) fn from_assignment(
+        task: &TaskId,
+        mut assignment: Box<Assignment>,
+        tenant: Option<Tenant>,
+        secrets: &TaskSecrets,
+        context: &WorkerContext,
+    ) -> Self {
+        let ignored_settings = assignment.take_ignored_settings();
+        let mut program = Self::build(task, assignment, tenant, secrets, context);
+
+        let reports = ignored_settings.iter().map(|setting| format!("cluster: {setting}"));
+        let lines = reports.chain(program.note.take());
+        program.note = lines.reduce(|text, line| format!("{text}\n{line}"));
+        program
+    }
+
+    fn build(
         task: &TaskId,
         assignment: Box<Assignment>,
         tenant: Option<Tenant>,

@@ -401,7 +401,7 @@ impl Task {
         let metrics_task = self.start_metrics(pid, started_ms, &mut capture, exit_token.clone());
         capture.gpu_watch = IdleGpuWatcher::for_process(pid).filter(|_| self.program.needs_gpu);
         if let Some(note) = self.program.note.take() {
-            capture.add_note(note);
+            note.lines().for_each(|line| capture.add_note(line.to_owned()));
         }
         capture.notes = context.folders.notes(&id).filter(|_| !is_built_in);
         let capture_token = cancel_capture.clone();

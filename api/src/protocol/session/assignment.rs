@@ -9,6 +9,7 @@ use std::net::SocketAddr;
 use serde::{Deserialize, Serialize};
 
 use crate::ids::{Generation, Name, Rank, Secret};
+use crate::ignored::IgnoredSetting;
 use crate::job::JobSpec;
 use crate::protocol::events::{CheckpointInfo, ModelArtifact};
 use crate::rules::MetricWatch;
@@ -55,6 +56,15 @@ impl Assignment {
     pub fn is_spare(&self) -> bool {
         matches!(self, Self::Train(train) if train.spare)
             || matches!(self, Self::Command(command) if command.spare)
+    }
+
+    /// Removes and returns the ignored settings, with which the task's log begins.
+    pub fn take_ignored_settings(&mut self) -> Vec<IgnoredSetting> {
+        std::mem::take(match self {
+            Self::Train(train) => &mut train.spec.origin.ignored_settings,
+            Self::Serve(serve) => &mut serve.ignored_settings,
+            Self::Command(command) => &mut command.spec.origin.ignored_settings,
+        })
     }
 
     /// Moves a rank or spare whose process has not started yet to a newer generation.
@@ -198,4 +208,7 @@ pub struct ServeAssignment {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "queue")]
     pub queue_key: Option<String>,
+    /// The endpoint's ignored settings, for the replica's log.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub ignored_settings: Vec<IgnoredSetting>,
 }

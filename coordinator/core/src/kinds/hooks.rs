@@ -68,6 +68,9 @@ pub struct KindHooks {
     pub(crate) skips_approval: bool,
     /// Whether new replicas take over from the record's earlier replicas of the same variant.
     pub(crate) rolls_out: bool,
+    /// Whether each child comes from a request of its own, such as a pipeline's step. Otherwise the
+    /// record's workloads do the record's work, and inherit its ignored settings.
+    pub(crate) has_independent_children: bool,
     /// The reason given to a child's tasks when the child is stopped.
     pub(crate) stop_reason: &'static str,
     /// How to tell that the record's children are in use. `None` if they are never reported as
@@ -95,6 +98,7 @@ impl KindHooks {
         starts_after_claims: false,
         skips_approval: false,
         rolls_out: false,
+        has_independent_children: false,
         stop_reason: "stopped by a user",
         activity: None,
     };

@@ -343,9 +343,14 @@ impl<K: Kind> AnyKind for K {
             created_ms,
             revision,
             desired_state,
+            ignored_settings,
             ..
         } = typed_record;
-        let base = Record { project, ..Record::from_parts(id, name, IgnoredAny, IgnoredAny) };
+        let base = Record {
+            project,
+            ignored_settings,
+            ..Record::from_parts(id, name, IgnoredAny, IgnoredAny)
+        };
         Ok((
             Record { format, owner, tags, parent, created_ms, revision, desired_state, ..base },
             row,

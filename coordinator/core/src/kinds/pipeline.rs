@@ -8,6 +8,7 @@ mod check;
 mod definition;
 mod engine;
 mod expression;
+mod failed_checks;
 mod graph;
 mod inputs;
 mod lookup;
@@ -132,7 +133,12 @@ impl Kind for PipelineRun {
     const COLUMNS: &'static [&'static str] = &["pipeline", "done", "total"];
     const IS_OPEN_TO_USERS: bool = true;
     const EMPTY_LIST_HELP: [&'static str; 2] = Pipeline::EMPTY_LIST_HELP;
-    const HOOKS: &'static KindHooks = &KindHooks { starts_after_claims: true, ..KindHooks::NONE };
+    const HOOKS: &'static KindHooks = &KindHooks {
+        starts_after_claims: true,
+        has_independent_children: true,
+        on_reconciled: failed_checks::mark_refused_models,
+        ..KindHooks::NONE
+    };
     type Spec = PipelineRunSpec;
     type Status = PipelineRunStatus;
 

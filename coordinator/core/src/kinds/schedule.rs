@@ -15,6 +15,7 @@ use serde_json::Value;
 pub(super) use self::times::format_utc;
 pub use self::times::{ScheduleTimes, ScheduleTiming, TimingError};
 use super::child::ChildSpec;
+use super::hooks::KindHooks;
 use super::kind::{ChildAction, Kind, ListRow, ReconcilePlan, RecordOf};
 use super::starter::{
     self, EventFields, MAX_CONCURRENT_RUNS, OverlapPolicy, ParameterBindings, RunTracker,
@@ -141,6 +142,8 @@ impl Kind for Schedule {
         "A schedule starts a job, a command or a pipeline periodically.",
         "cluster schedule submit job.toml --cron @daily",
     ];
+    const HOOKS: &'static KindHooks =
+        &KindHooks { has_independent_children: true, ..KindHooks::NONE };
     type Spec = ScheduleSpec;
     type Status = ScheduleStatus;
 

@@ -23,6 +23,7 @@ pub use self::queue::{DELIVER_TASK, WebhookDelivery};
 pub(crate) use self::watch::CompiledWatch;
 pub use self::watch::RecordWatch;
 use super::child::ChildSpec;
+use super::hooks::KindHooks;
 use super::kind::{Kind, ListRow, ReconcilePlan, RecordOf};
 use super::starter::{self, OverlapPolicy, ParameterBindings, RunTracker};
 use super::team::webhooks;
@@ -199,6 +200,8 @@ impl Kind for Trigger {
         "A trigger starts a run or calls a webhook when objects arrive, or when something changes.",
         "cluster trigger create --help",
     ];
+    const HOOKS: &'static KindHooks =
+        &KindHooks { has_independent_children: true, ..KindHooks::NONE };
     type Spec = TriggerSpec;
     type Status = TriggerStatus;
 

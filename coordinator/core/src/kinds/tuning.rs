@@ -68,6 +68,7 @@ impl Kind for Tuning {
         stop_reason: "stopped by its search or a user",
         // A search starts its first trial only after the sampler has answered.
         workload_templates: trial_templates,
+        has_independent_children: true,
         ..KindHooks::NONE
     };
     type Spec = TuningSpec;

@@ -63,6 +63,7 @@ impl Leader {
             owner: origin.owner.clone(),
             project: origin.project.clone(),
             tags: run.tags,
+            ignored_settings: origin.ignored_settings_of(&spec),
             ..Workload::from_parts(run.id, name, spec, status)
         };
         Ok(self.write_workload(draft, record).key())

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 
 use api::caller::Caller;
 use api::ids::Name;
+use api::ignored::{self, IgnoredSetting};
 use api::job::{Determinism, JobSpec};
 use api::protocol::command::{ApplyRequest, Command};
 use api::protocol::events::ModelArtifact;
@@ -53,6 +54,8 @@ pub(super) struct RecordOrigin {
     pub(super) project: String,
     pub(super) tags: BTreeMap<String, String>,
     pub(super) parent: Option<RecordRef>,
+    /// The ignored settings that a new workload inherits.
+    pub(super) ignored_settings: Vec<IgnoredSetting>,
     /// The caller's permissions, or `None` if the creator is another record.
     pub(super) permissions: Option<Permissions>,
 }
@@ -68,6 +71,12 @@ impl RecordOrigin {
     /// Returns the project name.
     pub(super) fn project(&self) -> &str {
         api::records::project_name(&self.project)
+    }
+
+    /// Returns the ignored settings of a new workload: its own and the inherited ones.
+    pub(super) fn ignored_settings_of(&self, spec: &WorkloadSpec) -> Vec<IgnoredSetting> {
+        let own = spec.origin().into_iter().flat_map(|origin| &origin.ignored_settings);
+        ignored::merge(own.chain(&self.ignored_settings).cloned())
     }
 
     /// Returns a copy with no parent.
@@ -129,6 +138,11 @@ impl Leader {
                         self.deploy_replicas(draft, records, &origin, replicas)
                     }
                     spec => {
+                        // SageMaker's API refuses such requests itself, but a rerun bypasses it.
+                        if self.options.refuse_ignored_protections {
+                            ignored::refuse_protections(&origin.ignored_settings_of(&spec))
+                                .map_err(Rejection::Invalid)?;
+                        }
                         self.check_capabilities(records, &origin, &spec)?;
                         self.submit(draft, records, &origin, spec)
                     }
@@ -304,8 +318,17 @@ impl Leader {
             Some(_) => restore_from_archive(draft, records, served_model_key(&spec)),
             None => restore_from_archive(draft, records, required_record_keys(&spec)),
         }
+
+        let ignored_settings = origin.ignored_settings_of(&spec);
         if let (Some(live_workload), WorkloadSpec::Replicas(replicas)) = (live_workload, &spec) {
-            return Ok(self.update_replicas_spec(draft, &live_workload, replicas.clone(), model));
+            let replicas = replicas.clone();
+            return Ok(self.update_replicas_spec(
+                draft,
+                &live_workload,
+                replicas,
+                model,
+                ignored_settings,
+            ));
         }
 
         // Workloads created by release ffd6ef9 use their name as their ID, which can collide with a
@@ -334,8 +357,14 @@ impl Leader {
         });
         status.tracking.title = tags.remove(TITLE_TAG).filter(|title| !title.is_empty());
 
-        let record =
-            Record { owner, project, tags, parent, ..Record::from_parts(id, name, spec, status) };
+        let record = Record {
+            owner,
+            project,
+            tags,
+            parent,
+            ignored_settings,
+            ..Record::from_parts(id, name, spec, status)
+        };
         Ok(self.write_workload(draft, record).key())
     }
 
@@ -562,6 +591,13 @@ impl Leader {
                     &title,
                     tracking,
                 )?;
+            }
+
+            // The ignored settings that were inherited from the parent stay.
+            if let Some((old, new)) = record.spec.origin().zip(spec.origin()) {
+                record.ignored_settings.retain(|it| !old.ignored_settings.contains(it));
+                let settings = new.ignored_settings.iter().chain(&record.ignored_settings);
+                record.ignored_settings = ignored::merge(settings.cloned());
             }
             record.spec = spec;
         }

@@ -165,7 +165,7 @@ impl Leader {
         &self,
         records: &Records,
         origin: &RecordOrigin,
-        ApplyRequest { kind, name, expected, tags, spec }: ApplyRequest,
+        ApplyRequest { kind, name, expected, tags, ignored_settings, spec }: ApplyRequest,
     ) -> Result<(&'static dyn AnyKind, AnyRecord), Rejection> {
         let kind_handler = find_kind(&kind)?;
         if WorkloadSpec::KINDS.contains(&kind.as_str()) {
@@ -224,6 +224,7 @@ impl Leader {
         record.desired_state = DesiredState::Running;
         record.revision += 1;
         record.tags.extend(tags);
+        ignored_settings.apply_to(&mut record.ignored_settings);
 
         let mut view = self.view(&project_records, &RecordKey::new(&kind, &record.id));
         view.user.clone_from(&origin.owner);
@@ -315,6 +316,10 @@ impl Leader {
             owner: record.owner.clone(),
             project: record.project.clone(),
             tags: record.tags.clone(),
+            ignored_settings: match kind.hooks().has_independent_children {
+                true => Vec::new(),
+                false => record.ignored_settings.clone(),
+            },
             permissions: None,
             parent: Some(RecordRef { kind: key.kind.clone(), id: key.id.clone() }),
         };

@@ -12,6 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 use api::ids::{Name, Rank};
+use api::ignored::IgnoredSetting;
 use api::protocol::events::ModelArtifact;
 use api::queue::WaitCause;
 use api::records::{
@@ -94,8 +95,10 @@ impl Leader {
         endpoint: &Workload,
         spec: ReplicasSpec,
         mut model: Option<ModelArtifact>,
+        ignored_settings: Vec<IgnoredSetting>,
     ) -> RecordKey {
         let mut record = self.record_with_current_usage(endpoint);
+        record.ignored_settings = ignored_settings;
         let status = &mut record.status;
         let is_same_model = matches!(&endpoint.spec, WorkloadSpec::Replicas(previous_spec) if previous_spec.model == spec.model);
         if !is_same_model {

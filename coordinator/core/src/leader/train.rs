@@ -598,7 +598,9 @@ pub(super) fn rank_assignment(
         job.gang().iter().filter(|other| other.worker == placement.worker).count();
     let streamed_reports = job.status.data.iter().filter(|report| report.streamed);
     // These fields are cleared in the copy of the spec that the rank receives.
-    let (origin, rules, marks, queue) = Default::default();
+    let (rules, marks, queue) = Default::default();
+    let ignored_settings = job.ignored_settings_to_log(placement);
+    let origin = api::provenance::Origin { ignored_settings, ..Default::default() };
     TrainAssignment {
         // Ranks store their output under the job id, which is never reused.
         spec: JobSpec { name: job.id.clone(), origin, rules, marks, queue, ..spec.clone() },

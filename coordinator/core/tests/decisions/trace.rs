@@ -383,6 +383,7 @@ pub fn leader_without_lease_expiry(records: &Records, now: Millis) -> Leader {
         heartbeat: TimeSpan::seconds(1),
         retention_ms: None,
         should_reconcile: true,
+        refuse_ignored_protections: false,
     };
     Leader::new(options, NodeId(1), records, now)
 }

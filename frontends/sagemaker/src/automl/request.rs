@@ -95,6 +95,10 @@ impl<'a> AutoMlRequest<'a> {
         get_str(section, "TargetAttributeName")
     }
 
+    fn weight_column(&self) -> Option<&str> {
+        self.config["SampleWeightAttributeName"].as_str()
+    }
+
     /// Returns the folder that holds the job's reports and notebooks.
     pub(super) fn output_uri(&self) -> String {
         let path = get_str(&self.request["OutputDataConfig"], "S3OutputPath");
@@ -125,6 +129,7 @@ impl<'a> AutoMlRequest<'a> {
                 "CompressionType": input["CompressionType"],
                 "ContentType": input["ContentType"],
                 "DataSource": input["DataSource"],
+                "SampleWeightAttributeName": target.and(self.weight_column()),
                 "TargetAttributeName": target,
             })))
         };
@@ -179,6 +184,13 @@ impl<'a> AutoMlRequest<'a> {
                 "The channels have different values of TargetAttributeName: expected the same.",
             );
         }
+        let mut weights =
+            self.channels.iter().filter_map(|it| it["SampleWeightAttributeName"].as_str());
+        if weights.any(|it| Some(it) != self.weight_column()) {
+            return invalid(
+                "The channels have different values of SampleWeightAttributeName: expected the same.",
+            );
+        }
         if self.channels.iter().any(|it| it["DataSource"].is_null()) {
             return invalid("A channel has no DataSource: expected an S3DataSource.");
         }
@@ -202,7 +214,6 @@ impl<'a> AutoMlRequest<'a> {
             ("An Aggregation other than avg", aggregation.is_some_and(|it| it != "avg")),
             ("A validation channel for a forecast", self.is_forecast && validation_channels > 0),
             ("AlgorithmsConfig", !array_items(&algorithms[0]["AutoMLAlgorithms"]).is_empty()),
-            ("SampleWeightAttributeName", self.config["SampleWeightAttributeName"].is_string()),
         ])
     }
 
@@ -254,6 +265,7 @@ impl<'a> AutoMlRequest<'a> {
         }
         parameters.extend(problem.filter(|_| !self.is_forecast).map(|it| ("problem", it.into())));
         parameters.extend(self.validation_fraction().map(|it| ("test_fraction", it.to_string())));
+        parameters.extend(self.weight_column().map(|it| ("weight", escape_column_name(it))));
         parameters.extend(self.is_definitions_only.then(|| ("draft_only", "true".into())));
 
         if self.is_forecast {
@@ -383,6 +395,12 @@ mod tests {
         json!({ "ChannelType": kind, "DataSource": source, "TargetAttributeName": "Churn?" })
     }
 
+    fn weighted_channel(kind: &str, column: &str) -> Value {
+        let mut channel = channel(kind);
+        channel["SampleWeightAttributeName"] = column.into();
+        channel
+    }
+
     fn v1_request(overrides: Value) -> Value {
         let mut request = json!({ NAME_FIELD: "A", "InputDataConfig": [channel("training")] });
         non_null_fields(overrides).into_iter().for_each(|(name, value)| request[name] = value);
@@ -428,6 +446,18 @@ mod tests {
     }
 
     #[test]
+    fn both_versions_pass_on_the_weight_column() {
+        let config = json!({ "TargetAttributeName": "y", "SampleWeightAttributeName": "w" });
+        let v1 = v1_request(json!({ "InputDataConfig": [weighted_channel("training", "w")] }));
+
+        for request in [v1, v2_request(json!({ TABULAR_CONFIG: config }))] {
+            assert_eq!(hyperparameters(&request)["weight"], "w");
+            let description = AutoMlRequest::new(&request).description_fields();
+            assert_eq!(description["InputDataConfig"][0]["SampleWeightAttributeName"], "w");
+        }
+    }
+
+    #[test]
     fn a_forecast_names_its_series_and_quantiles() {
         let names = json!({
             "TargetAttributeName": "sold", "TimestampAttributeName": "day",
@@ -448,7 +478,7 @@ mod tests {
     fn unsupported_requests_are_rejected() {
         let split = json!({ "DataSplitConfig": { "ValidationFraction": 0.1 } });
         let both_channels = [channel("training"), channel("validation")];
-        let weighted = json!({ "TargetAttributeName": "y", "SampleWeightAttributeName": "w" });
+        let weighted = [weighted_channel("training", "w"), weighted_channel("validation", "v")];
         let auc = json!({ "MetricName": "AUC" });
 
         for (request, expected_message) in [
@@ -456,7 +486,10 @@ mod tests {
                 v2_request(json!({ "ImageClassificationJobConfig": {} })),
                 "only tables and time series",
             ),
-            (v2_request(json!({ TABULAR_CONFIG: weighted })), "SampleWeightAttributeName is not"),
+            (
+                v1_request(json!({ "InputDataConfig": weighted })),
+                "values of SampleWeightAttributeName",
+            ),
             (
                 v1_request(json!({ "InputDataConfig": [channel("validation")] })),
                 "one channel for training",

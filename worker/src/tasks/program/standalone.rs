@@ -80,6 +80,7 @@ impl StandaloneWorkspace {
             replicas_per_host: 1,
             transform_shard: None,
             queue_key: None,
+            ignored_settings: Vec::new(),
             serving: Default::default(),
         };
 

@@ -75,9 +75,10 @@ pub(super) fn reconcile(record: &mut RecordOf<Monitor>, view: &ReconcileView<'_>
         (Some(_), Some(reason)) => record.status.problem = Some(truncate_for_record(reason)),
         (Some(action), None) => plan.actions.push(action),
         (None, _) if record.status.running_analysis.is_none() => {
-            plan.actions.extend(
-                next_analysis_request(record, endpoint.as_ref(), view).map(ChildAction::Apply),
-            );
+            if let Some(mut request) = next_analysis_request(record, endpoint.as_ref(), view) {
+                request.ignored_settings.add.clone_from(&record.ignored_settings);
+                plan.actions.push(ChildAction::Apply(request));
+            }
         }
         (None, _) => {}
     }

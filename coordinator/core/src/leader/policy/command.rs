@@ -74,8 +74,9 @@ pub(super) fn build_assignment(
 
     // Ranks are numbered in the order of the workers' names.
     let workers: BTreeSet<_> = workload.gang().iter().map(|other| &other.worker).collect();
-    // Workers need the origin only to install a rerun's packages, so omit the Git details.
-    let origin = api::provenance::Origin { git: None, ..spec.origin.clone() };
+    // Workers need no Git details.
+    let ignored_settings = workload.ignored_settings_to_log(placement);
+    let origin = api::provenance::Origin { git: None, ignored_settings, ..spec.origin.clone() };
     let parent = workload.parent.as_ref().map(|parent| parent.id.clone());
     // A pipeline step writes to `OUTPUTS/RUN/STEP`. Extract the `OUTPUTS` root.
     let outputs_root = spec.outputs.first().zip(parent.as_ref()).and_then(|(output, run)| {

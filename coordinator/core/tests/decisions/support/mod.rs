@@ -81,6 +81,7 @@ fn create_leader(
         retention_ms,
         should_reconcile: true,
         store_uri: "file:///store".into(),
+        refuse_ignored_protections: false,
     };
     Leader::new(options, NodeId(node_id), records, now)
 }
