@@ -249,6 +249,10 @@ pub struct JobStatus {
     /// Why some metrics are not kept.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub warning: Option<String>,
+    /// The first distinct warnings that rank 0 has printed, without the prefix `warning: `.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[serde(rename = "warnings")]
+    pub printed_warnings: Vec<String>,
     /// The verdict of each rule.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub rules: Vec<RuleVerdict>,
@@ -320,6 +324,9 @@ pub struct JobStatus {
 }
 
 impl JobStatus {
+    /// The maximum length of `printed_warnings`.
+    pub const MAX_PRINTED_WARNINGS: usize = 20;
+
     /// Records what the workload is waiting for, and makes that its reason.
     pub fn wait_for(&mut self, wait: WaitReason) {
         self.reason.clone_from(&wait.reason);

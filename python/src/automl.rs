@@ -52,7 +52,7 @@ pub const METRICS: [&str; 12] = [
 /// Explains why a pipeline did not deploy a model. The placeholders are those of `pipeline.toml`.
 pub const NOT_DEPLOYED_MESSAGE: &str = "{steps.register.model} is not deployed: its test score is {steps.train.metrics.score}, and \
     the baseline scores {steps.train.metrics.baseline}. Its gain of {steps.train.metrics.gain} is \
-    below min_gain = {parameters.min_gain}; a run with min_gain=-1 deploys any model";
+    not significant, or below min_gain = {parameters.min_gain}; a run with min_gain=-1 deploys any model";
 const TRAIN_CHANNEL: &str = "train";
 const TEST_CHANNEL: &str = "test";
 
@@ -78,6 +78,10 @@ pub struct AutoMlRequest {
     pub problem: Option<String>,
     /// The metric to optimize, from [`METRICS`].
     pub metric: Option<String>,
+    /// For two classes: the one that precision, recall and F1 describe. Defaults to the rarer one.
+    pub positive_class: Option<String>,
+    /// The column with the weight of each row.
+    pub weight_column: Option<String>,
     /// The seed for all random choices.
     pub seed: u32,
     /// For a drafted flow: the fraction of rows to hold out.
@@ -98,6 +102,8 @@ pub struct AutoMlRequest {
     pub series_columns: Vec<String>,
     /// For a forecast: the time between two steps.
     pub frequency: Option<String>,
+    /// For a forecast: the columns whose future values are known, such as prices and holidays.
+    pub known_columns: Vec<String>,
     /// Whether the job only checks the table and writes the flow and the first part of the report.
     pub draft_only: bool,
 }
@@ -159,6 +165,11 @@ impl AutoMlRequest {
             ("time-column", self.time_column.is_some()),
             ("series", !self.series_columns.is_empty()),
             ("frequency", self.frequency.is_some()),
+            ("known", !self.known_columns.is_empty()),
+        ]);
+        let table_option = first_set_option(&[
+            ("positive", self.positive_class.is_some()),
+            ("weight", self.weight_column.is_some()),
         ]);
 
         if let Some(option) = forecast_option.filter(|_| self.horizon.is_none()) {
@@ -166,6 +177,9 @@ impl AutoMlRequest {
         }
         if let Some(option) = split_option.filter(|_| self.horizon.is_some()) {
             return Err(TrainingOptionsError::SplitWithForecast { option });
+        }
+        if let Some(option) = table_option.filter(|_| self.horizon.is_some()) {
+            return Err(TrainingOptionsError::OptionWithForecast { option });
         }
         if self.test_uri.is_some() && self.test_fraction.is_some() {
             return Err(TrainingOptionsError::TestFractionWithTestTable);
@@ -220,6 +234,8 @@ impl AutoMlRequest {
             ("trials", self.max_trials.map(|it| it.to_string())),
             ("problem", self.problem.clone()),
             ("metric", self.metric.clone()),
+            ("positive", encode_string(&self.positive_class)),
+            ("weight", encode_string(&self.weight_column)),
             ("test_fraction", self.test_fraction.map(|it| it.to_string())),
             ("split_time", encode_string(&self.split_time)),
             ("split_group", encode_string(&self.split_group)),
@@ -229,6 +245,7 @@ impl AutoMlRequest {
             ("time_column", encode_string(&self.time_column)),
             ("series_columns", encode_list(&self.series_columns)),
             ("frequency", encode_string(&self.frequency)),
+            ("known", encode_list(&self.known_columns)),
             ("draft_only", self.draft_only.then(|| "true".to_owned())),
         ];
         entries.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?))).collect()

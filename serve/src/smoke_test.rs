@@ -2,6 +2,8 @@
 //! When an endpoint changes its model, the new replicas replay that request before taking traffic,
 //! so a broken model never serves users.
 
+mod error_text;
+
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -151,12 +153,7 @@ pub(crate) async fn run_smoke_test(
             }
 
             let text = to_bytes(response.into_body(), MAX_ERROR_BYTES).await.unwrap_or_default();
-            // Report only the exception's type. Its message may quote the request, which is
-            // private.
-            Err(match exception_type(&String::from_utf8_lossy(&text)) {
-                Some(name) => format!("{status} ({name})"),
-                None => status.to_string(),
-            })
+            Err(error_text::describe_failure(status, &text, &body))
         };
 
         let timeout_error = |_| Err(format!("no response after {} s", REPLAY_TIMEOUT.as_secs()));
@@ -190,13 +187,6 @@ async fn fetch_example(
         body,
         received_at: Instant::now(),
     })
-}
-
-/// Extracts the exception's type from a Python traceback.
-fn exception_type(text: &str) -> Option<&str> {
-    let mut lines = text.lines().skip_while(|line| !line.starts_with("Traceback ")).skip(1);
-    let (name, _) = lines.find(|line| !line.starts_with(' '))?.split_once(':')?;
-    name.chars().all(|c| c.is_alphanumeric() || "_.".contains(c)).then_some(name)
 }
 
 #[cfg(test)]
@@ -243,7 +233,7 @@ mod tests {
             .await
             .expect_err("it fails")
             .to_string();
-        assert!(error.contains("(OSError)") && !error.contains("no 2"), "{error}");
+        assert!(error.contains("(OSError): no …") && !error.contains("no 2"), "{error}");
 
         let rejecting_replica = start_mock_replica(422, "no 2").await;
         let error = run_smoke_test(&previous_replicas, rejecting_replica, None, &secret)

@@ -24,6 +24,11 @@ pub(crate) fn start_container<'a>(
     context: &'a ReplicaContext,
 ) -> BoxFuture<'a, Result<Box<dyn Container>, ServeError>> {
     Box::pin(async move {
+        // Clients of SageMaker's API can read this in the replica's log.
+        if let Some(reason) = artifact.failed_check_reason().filter(|_| artifact.chain.is_none()) {
+            eprintln!("warning: this model failed its check: {reason}");
+        }
+
         if let Some(ModelPlans::Single(exec)) = &mut exec {
             crate::triton::select_runtime(exec).await;
         }

@@ -1,5 +1,7 @@
 //! Tests the model registry, from a job's output through approval and deployment to a rollback.
 
+mod failed_checks;
+
 use std::fs;
 use std::path::Path;
 

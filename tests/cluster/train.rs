@@ -109,6 +109,13 @@ fn invalid_options_are_rejected_before_anything_starts() {
         ("none.csv", &[][..], 2, "none.csv`: No such file"),
         (CSV_FILE, &["--time", "3s"], 2, "expected at least 10s"),
         (CSV_FILE, &["--series", "zip"], 2, "`series` only applies to forecasts"),
+        (CSV_FILE, &["--known", "price"], 2, "`known` only applies to forecasts"),
+        (
+            CSV_FILE,
+            &["--horizon", "3", "--weight", "price"],
+            2,
+            "`weight` does not apply to forecasts",
+        ),
         ("own.toml", &["--ignore", "zip"], 2, "`ignore` has no effect with a flow"),
         (".", &[], 2, "a part of the table"),
         (CSV_FILE, &["--dir", "elsewhere"], 5, "no cluster in `elsewhere`"),
@@ -200,6 +207,44 @@ fn messy_table_trains_a_model_without_a_cluster() {
         ["yes", "no"]
     );
     assert_eq!(csv_predictions, xlsx_predictions);
+}
+
+#[test]
+fn class_weights_and_both_splits_reach_the_job_and_the_pipeline() {
+    if !has_python() {
+        return;
+    }
+
+    // Each customer has four rows on consecutive days. Large amounts are mostly late.
+    let mut csv = String::from("customer,day,amount,share,late\n");
+    for row in 0..400 {
+        let amount = row * 37 % 101;
+        let late = if (amount > 70) != (row % 11 == 0) { 1 } else { -1 };
+        writeln!(csv, "c{},{row},{amount},{},{late}", row / 4, 1 + row % 3).expect("a text");
+    }
+    let folder = &*new_scratch_dir();
+    fs::write(folder.join("bills.csv"), csv).expect("written");
+
+    let options = "--positive -1 --weight share";
+    let line = format!(
+        "train bills.csv --target late --trials 1 {options} --split-group customer --split-time day"
+    );
+    let stdout = run_cli(folder, &Vec::from_iter(line.split(' '))).expect_code(0).stdout;
+    for expected in [
+        "95 % INTERVAL OF THE TEST",
+        "those of the positive class `-1`",
+        "weigh the rows by the column `share`",
+        "the model passed its check: ",
+        &format!("cluster train bills/flow.toml --trials 1 {options}"),
+    ] {
+        assert!(stdout.contains(expected), "{expected}: {stdout}");
+    }
+
+    let read = |name: &str| fs::read_to_string(folder.join("bills").join(name)).expect("a file");
+    let pipeline = read("pipeline.toml");
+    assert!(pipeline.contains("positive = \"-1\"\nweight = \"share\""), "{pipeline}");
+    let flow = read("flow.toml");
+    assert!(flow.contains("method = \"time\"") && flow.contains("group = \"customer\""), "{flow}");
 }
 
 #[test]
@@ -328,12 +373,18 @@ fn model_is_deployed_monitored_and_retrained_from_generated_files() {
     assert!(stderr.contains("is not deployed: its test score is 0."), "{stderr}");
     assert!(stderr.contains("test auc 0.") && stderr.contains("baseline 0.5000"), "{stderr}");
     assert!(stderr.contains(" (gain "), "{stderr}");
+    assert!(stdout.contains("the model failed its check: "), "{stdout}");
+    assert!(stdout.contains(&format!("still serves `{MODEL_NAME}:1`")), "{stdout}");
+    assert_eq!(first_version["failed_check"], Value::Null);
+    assert!(run_json(&["models", &format!("{MODEL_NAME}:2")])["failed_check"].is_string());
     assert!(!original_spec.is_null() && endpoint_spec() == original_spec, "{original_spec}");
 
     let force_command =
         format!("pipeline run {pipeline} -p min_gain=-1 --only train,register,good");
     let stderr = run_line(&force_command).expect_code(0).stderr;
     assert!(stderr.contains("good: succeeded  true"), "{stderr}");
+    assert!(stderr.contains("(checked_gain >= min_gain)"), "{stderr}");
+    assert!(stderr.contains("warning: train: "), "{stderr}");
 
     let assert_stderr_contains = |line: String, code, expected: &str| {
         let stderr = run_line(&line).expect_code(code).stderr;

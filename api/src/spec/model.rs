@@ -1,10 +1,13 @@
 //! A finished model: its files, and the program or the chain of containers that serves it.
 
+mod failed_check;
+
 use std::collections::BTreeMap;
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+pub use self::failed_check::{CHECKED_GAIN_METRIC, FAILED_CHECK_FILE};
 use crate::ids::Step;
 use crate::samples::SampleTally;
 use crate::spec::command::CommandSpec;
@@ -56,6 +59,9 @@ pub struct ModelArtifact {
     /// environment is used instead.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub environment: BTreeMap<String, String>,
+    /// Why the model failed its quality check. Read it with [`Self::failed_check_reason`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub failed_check: Option<String>,
 }
 
 impl ModelArtifact {

@@ -226,6 +226,12 @@ fn build_description(
     if let Some(failure) = &status.failure {
         validation_status["FailureReason"] = failure.as_str().into();
     }
+    // The package itself stays `Completed`, because it can be deployed.
+    let failed_check = model::to_flat_record(version).fact.failed_check_reason().map(
+        |reason| json!({ "Name": "quality-check", "Status": "Failed", "FailureReason": reason }),
+    );
+    let validation_statuses = Vec::from_iter([validation_status].into_iter().chain(failed_check));
+
     let inference_specification = models::files_url(api, version)
         .map(|url| json!({ "Containers": [{ "ModelDataUrl": url }] }));
 
@@ -246,7 +252,7 @@ fn build_description(
         ("ModelPackageStatus", json!(state)),
         (
             "ModelPackageStatusDetails",
-            json!({ "ValidationStatuses": [validation_status], "ImageScanStatuses": [] }),
+            json!({ "ValidationStatuses": validation_statuses, "ImageScanStatuses": [] }),
         ),
         (
             "ModelApprovalStatus",

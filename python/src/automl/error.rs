@@ -17,6 +17,12 @@ pub enum TrainingOptionsError {
         /// The option's name.
         option: &'static str,
     },
+    /// An option for classes or rows is set for a forecast.
+    #[error("`{option}` does not apply to forecasts: remove it")]
+    OptionWithForecast {
+        /// The option's name.
+        option: &'static str,
+    },
     /// Both a test table and a test fraction are given.
     #[error("with a test table, no rows are held out: remove `test-fraction`")]
     TestFractionWithTestTable,

@@ -60,7 +60,9 @@ pub async fn import_model(
     }
 
     tree.write(store, &format!("{key}/files-{IMPORT_HOST_NAME}.json")).await?;
-    Ok(ModelArtifact { key, sha256, bytes: tree.total_bytes(), ..ModelArtifact::default() })
+    let failed_check = tree.read_failed_check(store).await?;
+    let bytes = tree.total_bytes();
+    Ok(ModelArtifact { key, sha256, bytes, failed_check, ..ModelArtifact::default() })
 }
 
 /// Imports a built-in algorithm's descriptor and weights, as if a job called `name` had trained

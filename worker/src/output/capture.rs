@@ -20,6 +20,7 @@ use crate::output::last_error::LastError;
 use crate::output::lines::LineSplitter;
 use crate::output::metrics::{MetricPatterns, MetricsRecorder};
 use crate::output::spool::{Spooler, gap_line};
+use crate::output::warnings::PrintedWarnings;
 use crate::setup::SetupMarker;
 use crate::tasks::ledger::Ledger;
 use crate::tasks::run_folder::LogNotes;
@@ -46,6 +47,7 @@ pub(crate) struct OutputCapture {
     spooler: Spooler,
     next_sequence: u64,
     last_error: LastError,
+    warnings: PrintedWarnings,
     /// When `cluster exec` finished its setup. Cleared once the leader is notified.
     prepared_at: Option<Instant>,
     /// Lines dropped because the disk queue was full, as (last sequence number, count).
@@ -79,6 +81,7 @@ impl OutputCapture {
             spooler,
             next_sequence: 0,
             last_error: LastError::default(),
+            warnings: PrintedWarnings::default(),
             prepared_at: None,
             dropped_lines: None,
             archive: archiver,
@@ -218,6 +221,7 @@ impl OutputCapture {
         let mut handle_line = |mut text: String| {
             if let Some((marker, unfinished_line)) = SetupMarker::split(&text) {
                 self.prepared_at = (marker == SetupMarker::Prepared).then_some(now);
+                self.warnings.has_program_started |= marker == SetupMarker::Prepared;
                 if marker == SetupMarker::Failed {
                     self.ledger.record_setup_failure(&self.task);
                 }
@@ -229,6 +233,9 @@ impl OutputCapture {
 
             if let Some(patterns) = &mut self.patterns {
                 patterns.scan_line(&self.recorder, &text);
+            }
+            if let Some(warning) = self.warnings.observe_line(stream, &text) {
+                self.recorder.report_from_rank_zero(warning);
             }
             self.last_error.observe_line(stream, &text, now);
             lines.push(LogLine { sequence: self.next_sequence, time_ms, stream, text });

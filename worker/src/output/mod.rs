@@ -9,3 +9,4 @@ pub(crate) mod lines;
 pub(crate) mod metrics;
 pub(crate) mod spool;
 pub(crate) mod tail;
+mod warnings;

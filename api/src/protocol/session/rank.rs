@@ -282,6 +282,9 @@ impl RankReport {
     /// Like [`Self::BUSY_WITH_STORE`], for a program that waits for streamed input. That wait does
     /// not suspend time limits, because it keeps no results from being saved.
     pub const BUSY_WITH_INPUT: &str = "the store to send data";
+    /// Starts the lines of a task's output that are warnings. The worker sends such a line whole, as
+    /// a [`Self::Warning`], which leaders of all releases can read.
+    pub const PRINTED_WARNING_PREFIX: &str = "warning: ";
 
     /// Returns the compatibility level that a leader needs to read this report. A leader with a
     /// lower level would close the session.

@@ -121,6 +121,9 @@ pub struct TransformStatus {
     pub restarts: u64,
     /// A possible problem with the results.
     pub warning: Option<String>,
+    /// The warnings about the model, which are known before the first result.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
     /// Whether the manifests for monitors have been written.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_captured: bool,
@@ -391,6 +394,7 @@ fn command_to_submit(
         Some(ModelState::Ready(files)) => {
             status.is_submitted = true;
             status.reason = "submitted".into();
+            status.warnings = Vec::from_iter(files.artifact.failed_check_warning(id));
             Ok(Some(spec.build_command(name, files.artifact.clone())))
         }
     }

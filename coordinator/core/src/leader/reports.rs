@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use api::ids::{Generation, Name, Rank, Step, TaskId};
 use api::protocol::events::{CheckpointInfo, JobEvent, ModelArtifact};
 use api::protocol::session::{RankMessage, RankReport, TaskEvent, WorkerMessage};
-use api::records::{CheckpointRecord, KIND_CHECKPOINT, Phase};
+use api::records::{CheckpointRecord, JobStatus, KIND_CHECKPOINT, Phase};
 use api::spec::WorkloadSpec;
 use api::spec::command::PROGRAM_FINGERPRINT;
 use api::tracking::Dataset;
@@ -26,6 +26,7 @@ use crate::decision::Millis;
 use crate::draft::DecisionBuilder;
 use crate::records::Records;
 use crate::retention::{checkpoint_policy, oldest_open_generation};
+use crate::text::truncate_for_record;
 use crate::transaction::RecordKey;
 
 /// Maximum length of a manifest or model key reported by a rank. This matches S3's limit.
@@ -207,10 +208,7 @@ impl Leader {
         if let (Some(command), RankReport::Warning { text }) = (&command, &report)
             && self.workers.get(worker).is_some_and(|host| host.pending_uploads.contains_key(task))
         {
-            if command.status.warning.is_none() {
-                self.update_status(draft, command, |status| status.warning = Some(text.clone()));
-            }
-            return;
+            return self.record_warning(draft, command, text);
         }
 
         let Some(rank) = self.rank_of(worker, task) else {
@@ -258,6 +256,24 @@ impl Leader {
         }
 
         self.apply_rank_report(draft, records, &sender, report);
+    }
+
+    /// Stores a warning unless it is known: every rank and every restart may send the same one.
+    fn record_warning(&mut self, draft: &mut DecisionBuilder, workload: &Workload, text: &str) {
+        let Some(printed) = text.strip_prefix(RankReport::PRINTED_WARNING_PREFIX) else {
+            if workload.status.warning.is_none() {
+                self.update_status(draft, workload, |status| {
+                    status.warning = Some(text.to_owned())
+                });
+            }
+            return;
+        };
+
+        let printed = truncate_for_record(printed);
+        let known = &workload.status.printed_warnings;
+        if known.len() < JobStatus::MAX_PRINTED_WARNINGS && !known.contains(&printed) {
+            self.update_status(draft, workload, |status| status.printed_warnings.push(printed));
+        }
     }
 
     fn apply_rank_report(
@@ -414,9 +430,8 @@ impl Leader {
                 }
             }
             RankReport::Warning { text } => {
-                // Every rank may send the same warning.
-                if let Some(workload) = workload.as_ref().filter(|it| it.status.warning.is_none()) {
-                    self.update_status(draft, workload, |status| status.warning = Some(text));
+                if let Some(workload) = &workload {
+                    self.record_warning(draft, workload, &text);
                 }
             }
             RankReport::RulesEvaluated { verdicts, milestones } => {

@@ -162,6 +162,7 @@ pub async fn deploy(global: &GlobalArgs, args: &DeployArgs) -> Result<()> {
         // `true` is `is_cluster_running`.
         let model = models::resolve_ready_version(global, &client, &args.model, true).await?;
         args.many.check_limits_apply(&model.id(), &model.fact)?;
+        print_warnings(model.fact.failed_check_warning(model.id()));
         model.id()
     };
     let name = name.unwrap_or_else(|| model.name.clone());
@@ -196,10 +197,21 @@ pub async fn deploy(global: &GlobalArgs, args: &DeployArgs) -> Result<()> {
 /// Runs `cluster rollback ENDPOINT`.
 pub async fn rollback(global: &GlobalArgs, args: &RollbackArgs) -> Result<()> {
     let (access, _, client) = ClusterAccess::find_and_connect(global).await?;
-    client
+    let endpoint = client
         .apply_request::<Endpoint>(EndpointEdit::Rollback.into_request(args.endpoint.clone()))
         .await?;
+
+    for variant in endpoint.status.newest_variants() {
+        let model_id = variant.spec.model.to_string();
+        if let Ok(version) = client.record::<Model>(&model_id).await {
+            print_warnings(model::to_flat_record(&version).fact.failed_check_warning(model_id));
+        }
+    }
     wait_and_report(global, &access, &client, &args.endpoint, false).await
+}
+
+fn print_warnings(warnings: impl IntoIterator<Item = String>) {
+    warnings.into_iter().for_each(|warning| eprintln!("warning: {}", output::sanitize(&warning)));
 }
 
 /// Waits until a change to the endpoint is complete, and prints the result. Returns an error if the
@@ -544,6 +556,10 @@ pub async fn list(global: &GlobalArgs) -> Result<()> {
             "no endpoints",
         );
     }
+    for endpoint in &endpoints {
+        let warnings = endpoint.status.warnings.iter();
+        print_warnings(warnings.map(|text| format!("endpoint `{}`: {text}", endpoint.name)));
+    }
     for host in component_hosts {
         output::print_line(&format!("endpoint `{}`: {}", host.id, host.status.reason));
     }
@@ -595,6 +611,7 @@ async fn variant_json(
             "name": endpoint.name,
             "is_changing": endpoint.status.is_changing(),
             "failure": endpoint.status.failure,
+            "warnings": endpoint.status.warnings,
             "weight": variant.spec.weight,
             "rollout": endpoint.status.rollout(),
             "is_shadow": endpoint.status.role_at(&variant.workload, u64::MAX).1,

@@ -227,5 +227,11 @@ async fn print_version(
 ) -> Result<()> {
     let group = client.model_group_by_name(&version.name).await?;
     output::print_result(global, &versions::version_to_json(version, group.as_ref()), message);
+
+    let is_rejected = model::approval(version) == Approval::Rejected;
+    let warning = model::to_flat_record(version).fact.failed_check_warning(&version.id);
+    if let Some(warning) = warning.filter(|_| !is_rejected) {
+        eprintln!("warning: {}", output::sanitize(&warning));
+    }
     Ok(())
 }

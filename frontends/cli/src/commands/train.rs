@@ -8,6 +8,7 @@ mod files;
 pub(super) mod options;
 mod placement;
 mod report;
+pub(super) mod scores;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -16,7 +17,7 @@ use std::time::{Duration, Instant};
 use api::config::StoreSection;
 use api::protocol::command::{Command, RecordWithVersion};
 use api::spec::command::CommandSpec;
-use api::{ExitClass, Name, Secret};
+use api::{ExitClass, ModelId, Name, Secret};
 use clap::Args;
 use client::{ClusterClient, Optional};
 use coordinator_core::kinds::RecordOf;
@@ -257,6 +258,15 @@ impl<'a> TrainingPlan<'a> {
         Ok(())
     }
 
+    /// Returns whether the pipeline that this training replaces deploys its model. The cluster's copy
+    /// counts too: it may come from the console or another folder, and schedules run it.
+    async fn had_deploy_step(&self, client: &ClusterClient) -> Result<bool> {
+        let saved_pipeline =
+            client.for_name_check().record::<Pipeline>(self.name.as_str()).await.optional()?;
+        let saved_steps = saved_pipeline.map(|it| it.spec.definition.steps).unwrap_or_default();
+        Ok(self.folder.deploys() || saved_steps.iter().any(|step| step.name == "deploy"))
+    }
+
     /// Checks the table and writes the flow and the pipeline. Returns the draft and the job's time
     /// limit in seconds, or `None` with --write-only.
     async fn prepare(
@@ -323,7 +333,7 @@ impl<'a> TrainingPlan<'a> {
             };
             eprintln!("warning: the endpoint gets no monitor, because {reason}");
         }
-        if !args.deploy && folder.deploys() {
+        if !args.deploy && self.had_deploy_step(&cluster.client).await? {
             eprintln!(
                 "warning: {} no longer deploys or monitors, so the endpoint `{name}` does not get the new model; add --deploy to keep these steps",
                 output::sanitize(&folder.file_path(PIPELINE_FILE).to_string_lossy())
@@ -437,8 +447,11 @@ impl<'a> TrainingPlan<'a> {
         // Print progress as text even with --json, so that the result is the only JSON document.
         let text_output = GlobalArgs { json: false, ..global.clone() };
         let progress_bar = pipeline::progress_bar(global);
-        let mut follow_future =
-            std::pin::pin!(pipeline::follow_run(&text_output, client, &id, &progress_bar));
+        // The report below has the warnings of the training step.
+        let quiet_step = Some(report::TRAIN_STEP);
+        let follow_future =
+            pipeline::follow_run(&text_output, client, &id, &progress_bar, quiet_step);
+        let mut follow_future = std::pin::pin!(follow_future);
         let (run, outcome) = tokio::select! {
             result = &mut follow_future => result?,
             never = report::report_trial_progress(client, &progress_bar, &id) => match never {},
@@ -493,13 +506,14 @@ impl<'a> TrainingPlan<'a> {
         draft: &DraftResult,
     ) -> Result<Value> {
         let store = Store::open(store_config, &store_config.uri)?;
-        let key = model::to_flat_record(&client.record::<Model>(model).await?).fact.key;
-        let tree = FileTree::load_model(&store, &key).await?;
+        let artifact = model::to_flat_record(&client.record::<Model>(model).await?).fact;
+        let tree = FileTree::load_model(&store, &artifact.key).await?;
         let mut document = draft::read_saved_report(&store, &tree).await?;
 
         report::merge_draft_findings(&mut document, &draft.report);
         report::warn_of_short_search(&mut document, self.training.max_trials);
         document["model"] = json!(model);
+        document["failed_check"] = json!(artifact.failed_check_reason());
 
         let charts_json = draft::read_saved_text(&store, &tree, "pictures.json").await?;
         let write_result =
@@ -536,6 +550,8 @@ impl<'a> TrainingPlan<'a> {
             ("trials", format_number(options.trials)),
             ("problem", options.problem.clone()),
             ("metric", options.metric.clone()),
+            ("positive", options.positive.clone()),
+            ("weight", options.weight.clone()),
             ("seed", format_number(options.seed)),
             ("test", options.test.clone()),
             ("horizon", format_number(options.horizon)),
@@ -546,12 +562,20 @@ impl<'a> TrainingPlan<'a> {
         let all_options =
             (single_value_options.into_iter().filter_map(|(key, value)| Some((key, value?))))
                 .chain(options.series.iter().map(|it| ("series", it.clone())))
+                .chain(options.known.iter().map(|it| ("known", it.clone())))
                 .chain(options.secret.iter().map(|it| ("secret", it.clone())));
         let flags = String::from_iter(
             all_options.map(|(key, value)| format!(" --{key} {}", shell_quote(&value))),
         );
         let flow = shell_quote(self.file_paths_json(false)["flow"].as_str().unwrap_or_default());
         format!("cluster train {flow}{flags}{}", if args.deploy { " --deploy" } else { "" })
+    }
+
+    /// Returns the version of this model that the endpoint of the same name serves, if any.
+    async fn served_model(&self, client: &ClusterClient) -> Option<ModelId> {
+        let endpoint = client.for_name_check().record::<Endpoint>(self.name.as_str()).await.ok()?;
+        let mut models = endpoint.status.variants.into_iter().map(|variant| variant.spec.model);
+        models.find(|model| coordinator_core::full_name::is_same_name(&model.name, &self.name))
     }
 
     /// Prints the generated files, the endpoint, and commands to try next. `force_deploy_command`
@@ -573,7 +597,10 @@ impl<'a> TrainingPlan<'a> {
             let needs_key =
                 url.starts_with("https:") || cluster.client.whoami().await?.are_roles_on;
             let auth_header = if needs_key { " -H \"Authorization: Bearer $KEY\"" } else { "" };
-            let body = shell_quote(&json!({ "instances": [document["example"]] }).to_string());
+            // A forecast with known columns needs several rows.
+            let rows = document.get("example_rows").filter(|rows| rows.is_array());
+            let rows = rows.cloned().unwrap_or_else(|| json!([document["example"]]));
+            let body = shell_quote(&json!({ "instances": rows }).to_string());
             output::print_line(&format!("\nendpoint `{name}` answers at {url}"));
             output::print_line(&format!(
                 "  curl {url}{auth_header} -H 'content-type: application/json' -d {body}"
@@ -583,12 +610,25 @@ impl<'a> TrainingPlan<'a> {
             }
         }
 
+        let older_model = match endpoint.is_null() {
+            true => self.served_model(&cluster.client).await,
+            false => None,
+        };
+        if let Some(older_model) = &older_model {
+            output::print_line(&format!("\nthe endpoint `{name}` still serves `{older_model}`"));
+        }
+
         let will_cluster_stop = cluster.is_embedded && endpoint.is_null();
         // A forecast has no per-row prediction to join with the input.
         let join_flag = if self.training.horizon.is_none() { " --join" } else { "" };
         // Each suggestion is `(whether it applies, command, purpose)`.
         let deploy_step = match force_deploy_command {
             Some(line) => (true, line, "deploy it anyway"),
+            None if !document["failed_check"].is_null() => (
+                endpoint.is_null(),
+                format!("cluster deploy {name}"),
+                "serve the model, although it failed its check",
+            ),
             None => (endpoint.is_null(), format!("cluster deploy {name}"), "serve the model"),
         };
         let next_steps = [
@@ -600,7 +640,9 @@ impl<'a> TrainingPlan<'a> {
             ),
             (
                 true,
-                format!("cluster transform {name} --data rows.csv --output scores.csv{join_flag}"),
+                format!(
+                    "cluster transform {name} --data rows.csv --output scores.csv --accept text/csv{join_flag}"
+                ),
                 "write the predictions to a file",
             ),
             deploy_step,

@@ -193,6 +193,7 @@ pub async fn transform(global: &GlobalArgs, args: &Transform) -> Result<()> {
     let record = client.apply_request::<Kind>(request).await?;
 
     if args.detach {
+        record.status.warnings.iter().for_each(|it| eprintln!("warning: {}", output::sanitize(it)));
         let message =
             format!("started transform `{0}`; `cluster follow {0}` shows its progress", record.id);
         output::print_result(global, &record, &message);
@@ -216,7 +217,9 @@ pub async fn watch(global: &GlobalArgs, client: &ClusterClient, name: &str) -> R
         None => error,
     })?;
 
-    record.status.warning.iter().for_each(|it| eprintln!("warning: {}", output::sanitize(it)));
+    for warning in record.status.warnings.iter().chain(&record.status.warning) {
+        eprintln!("warning: {}", output::sanitize(warning));
+    }
     let reason = &record.status.reason;
     let output_uri = &record.spec.batch.output;
     let output_uri = output::sanitize(output_uri.strip_prefix("file://").unwrap_or(output_uri));

@@ -97,6 +97,10 @@ fn format_approval(version: &VersionRecord, group: Option<&GroupRecord>) -> Stri
     if is_relevant { model::approval(version).to_string() } else { String::new() }
 }
 
+fn failed_check(version: &VersionRecord) -> Option<String> {
+    model::to_flat_record(version).fact.failed_check_reason()
+}
+
 /// Returns the `--json` form of a version.
 pub(super) fn version_to_json(version: &VersionRecord, group: Option<&GroupRecord>) -> Value {
     let mut document = json!(model::to_flat_record(version));
@@ -114,6 +118,7 @@ pub(super) fn version_to_json(version: &VersionRecord, group: Option<&GroupRecor
         ("metadata", json!(version.spec.annotations.metadata)),
         ("aliases", json!(version_aliases(version, group))),
         ("approval", json!(model::approval(version))),
+        ("failed_check", json!(failed_check(version))),
         ("reviews", json!(version.status.reviews)),
         ("serving", json!(model::serving_endpoints(version))),
         ("served", json!(version.status.serving_periods)),
@@ -173,6 +178,7 @@ fn print_list(
             format_kind(version),
             format_size(version),
             output::format_ago(version.created_ms),
+            failed_check(version).map(|_| "failed".to_owned()).unwrap_or_default(),
             format_approval(version, find_group(version)),
             version_aliases(version, find_group(version)).join(", "),
             model::serving_endpoints(version).join(", "),
@@ -180,11 +186,20 @@ fn print_list(
         ]
     };
 
-    let mut header =
-        vec!["name", "algorithm", "size", "created", "approval", "aliases", "serving", "metrics"];
+    let mut header = vec![
+        "name",
+        "algorithm",
+        "size",
+        "created",
+        "check",
+        "approval",
+        "aliases",
+        "serving",
+        "metrics",
+    ];
     let mut rows: Vec<Vec<String>> = versions.iter().map(format_row).collect();
-    // Hide the approval, aliases and serving columns if they are empty.
-    for column in (4..7).rev() {
+    // Hide the check, approval, aliases and serving columns if they are empty.
+    for column in (4..8).rev() {
         if rows.iter().all(|row| row[column].is_empty()) {
             header.remove(column);
             rows.iter_mut().for_each(|row| drop(row.remove(column)));
@@ -197,6 +212,17 @@ fn print_list(
         versions.iter().map(|it| it.project()),
         empty_message,
     );
+
+    // A registered version and its original have the same reason, so one line is enough for both.
+    let is_copied = |version: &VersionRecord| {
+        versions.iter().any(|other| other.spec.from.as_ref() == Some(&version.id))
+    };
+    for version in versions {
+        let warning = model::to_flat_record(version).fact.failed_check_warning(&version.id);
+        if let Some(warning) = warning.filter(|_| !is_copied(version)) {
+            output::print_line(&output::sanitize(&warning));
+        }
+    }
 }
 
 async fn print_version(global: &GlobalArgs, version: &VersionRecord, group: Option<&GroupRecord>) {
@@ -218,6 +244,7 @@ async fn print_version(global: &GlobalArgs, version: &VersionRecord, group: Opti
         ("model", version.id.clone()),
         ("state", Model::row(version).reason),
         ("description", spec.annotations.description.clone()),
+        ("failed check", failed_check(version).unwrap_or_default()),
         ("approval", format_approval(version, group)),
         ("aliases", version_aliases(version, group).join(", ")),
         ("stage", spec.annotations.stage.clone()),

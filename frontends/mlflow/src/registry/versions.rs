@@ -91,7 +91,8 @@ pub(super) fn to_entity(
     include_aliases: bool,
 ) -> Value {
     let aliases = include_aliases.then(|| group.status.aliases_of(version_number(version)));
-    json!({
+    let artifact = model::to_flat_record(version).fact;
+    let mut entity = json!({
         "name": group.spec.title,
         "version": version_number(version).to_string(),
         "creation_timestamp": version.created_ms,
@@ -106,7 +107,12 @@ pub(super) fn to_entity(
         "status": "READY",
         "tags": KeyValueList(&version.tags),
         "aliases": aliases.unwrap_or_default(),
-    })
+    });
+
+    if let Some(warning) = artifact.failed_check_warning(&version.id) {
+        entity["status_message"] = warning.into();
+    }
+    entity
 }
 
 fn version_response(group: &GroupRecord, version: &VersionRecord) -> Json<Value> {

@@ -2,6 +2,7 @@
 //! `cluster train` writes, but each run generates its own data preparation flow.
 
 use api::records::WorkerView;
+use api::spec::model::CHECKED_GAIN_METRIC;
 use coordinator_core::kinds::child::ChildSpec;
 use coordinator_core::kinds::model::{self, ModelSpec};
 use coordinator_core::kinds::pipeline::{
@@ -92,7 +93,7 @@ impl TrainingPipeline<'_> {
                 persistent_step(&register, &join_expr(vec![get_expr("Steps.train.model")]))
             }
             TrainingStep::CheckQuality => {
-                let gain = get_expr("Steps.train.metrics.gain");
+                let gain = get_expr(&format!("Steps.train.metrics.{CHECKED_GAIN_METRIC}"));
                 let min_gain = get_expr("Parameters.min_gain");
                 StepAction::Condition(vec![Condition::Compare(
                     gain,

@@ -1,5 +1,6 @@
 //! Renders a training pipeline as the commented TOML that `cluster train` writes.
 
+use api::spec::model::CHECKED_GAIN_METRIC;
 use python::automl::NOT_DEPLOYED_MESSAGE;
 
 use super::{CAPTURE_PERCENT, TrainingPipeline, TrainingStep};
@@ -36,8 +37,9 @@ impl TrainingPipeline<'_> {
             ),
             TrainingStep::CheckQuality => format!(
                 "\n# `gain` is the share of the baseline's error that the model removes on the test: 1 is perfect, and 0 no better.\n\
+                 # `{CHECKED_GAIN_METRIC}` is the same, but counts only if the model passes its check against chance.\n\
                  # To demand more, raise `min_gain`, or compare another metric, such as `test:auc`.\n\
-                 {header}condition = \"{{steps.train.metrics.gain}} >= {{parameters.min_gain}}\"\n"
+                 {header}condition = \"{{steps.train.metrics.{CHECKED_GAIN_METRIC}}} >= {{parameters.min_gain}}\"\n"
             ),
             TrainingStep::Reject => format!("\n{header}fail = \"{NOT_DEPLOYED_MESSAGE}\"\n"),
             TrainingStep::Deploy => format!(

@@ -82,9 +82,10 @@ impl<'a> AutoMlResults<'a> {
     /// Returns the job's warnings about the data. They go into the describe response, because the
     /// SDK does not show an AutoML job's log.
     pub(super) fn warnings(&self) -> impl Iterator<Item = String> {
-        array_items(&self.report["warnings"])
-            .iter()
-            .map(|it| format!("warning: {}", get_str(it, "message")))
+        // The response has room for only a few, so a failed check goes first.
+        let mut warnings = Vec::from_iter(array_items(&self.report["warnings"]));
+        warnings.sort_by_key(|warning| warning["kind"] != "score");
+        warnings.into_iter().map(|it| format!("warning: {}", get_str(it, "message")))
     }
 
     /// Returns the result fields of a describe response.

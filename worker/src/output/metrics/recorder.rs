@@ -160,6 +160,14 @@ impl MetricsRecorder {
         }
     }
 
+    /// Sends a report to the leader if this task is rank 0.
+    pub(crate) fn report_from_rank_zero(&self, report: RankReport) {
+        let inner = self.lock();
+        if inner.generation_and_rank.1 == Rank(0) {
+            inner.report(report);
+        }
+    }
+
     /// Checks all later points against the workload's rules.
     pub(crate) fn set_rule_watcher(&self, watcher: RuleWatcher) {
         self.lock().watcher = Some(watcher);

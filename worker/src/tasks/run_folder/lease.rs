@@ -652,6 +652,7 @@ impl RunFolderLease {
             key,
             sha256,
             bytes: tree.total_bytes(),
+            failed_check: tree.read_failed_check(store).await?,
             ..ModelArtifact::default()
         }))
     }

@@ -271,5 +271,7 @@ pub(super) fn result_files(command: &CommandSpec, saved_model: ModelArtifact) ->
     let original_program =
         command.model.as_ref().and_then(|input_model| input_model.artifact.program.clone());
     let program = Some(original_program.unwrap_or_else(|| Box::new(default_program())));
-    ModelFiles { algorithm: String::new(), artifact: ModelArtifact { program, ..saved_model } }
+    let failed_check = command.model.as_ref().and_then(|it| it.artifact.failed_check_reason());
+    let artifact = ModelArtifact { program, failed_check, ..saved_model };
+    ModelFiles { algorithm: String::new(), artifact }
 }

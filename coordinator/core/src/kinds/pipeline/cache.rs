@@ -152,6 +152,9 @@ pub struct CacheEntry {
     pub outputs: Vec<DataLocation>,
     /// The properties that later steps read.
     pub properties: Value,
+    /// The warnings of the step, which still apply to its result.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
 }
 
 /// A request to cache a step result.

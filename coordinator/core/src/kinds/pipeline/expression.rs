@@ -403,11 +403,19 @@ impl StepScope<'_> {
     pub(super) fn evaluate(&self, condition: &Condition) -> Result<(bool, String), ResolveError> {
         Ok(match condition {
             Condition::Compare(left, operator, right) => {
+                let symbol = to_plain_string(&json!(operator));
+                // Two bare numbers would not tell the reader what was compared.
+                let names = operand_name(left).zip(operand_name(right));
+                let legend = names.map(|(left, right)| format!(" ({left} {symbol} {right})"));
+
                 let left = self.resolve(left)?;
                 let right = self.resolve(right)?;
-                let symbol = to_plain_string(&json!(operator));
-                let description =
-                    format!("{} {symbol} {}", truncated_json(&left), truncated_json(&right));
+                let description = format!(
+                    "{} {symbol} {}{}",
+                    truncated_json(&left),
+                    truncated_json(&right),
+                    legend.unwrap_or_default()
+                );
                 (operator.compare(&left, &right)?, description)
             }
             Condition::In(value, list) => {
@@ -439,6 +447,16 @@ impl StepScope<'_> {
         conditions: &[Condition],
     ) -> Result<(Vec<bool>, Vec<String>), ResolveError> {
         conditions.iter().map(|condition| self.evaluate(condition)).collect()
+    }
+}
+
+/// Returns the name of the parameter or metric that an operand reads, such as `min_gain`.
+fn operand_name(operand: &Value) -> Option<String> {
+    let Ok(Some(Expression::Get(reference))) = Expression::parse(operand) else { return None };
+    match (reference.root, reference.path.last()) {
+        (PathRoot::Parameters, None) => Some(reference.name),
+        (PathRoot::Steps, Some(Part::Name(name))) => Some(name.clone()),
+        _ => None,
     }
 }
 

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use api::records::{DesiredState, KIND_MODEL};
+use api::spec::model::CHECKED_GAIN_METRIC;
 use api::spec::transform::KIND_TRANSFORM;
 use serde_json::{Value, json};
 
@@ -71,7 +72,7 @@ impl<'a> PipelineEngine<'a> {
         let entry = entry.and_then(|entry| self.validate_hit(entry));
         let status = self.step_status_mut(&name);
         match entry {
-            Ok(CacheEntry { run, record, properties, inputs, .. }) => {
+            Ok(CacheEntry { run, record, properties, inputs, warnings, .. }) => {
                 let unchecked = match inputs.unchecked.join(", ") {
                     list if list.is_empty() => list,
                     list => format!("; not checked: {list}"),
@@ -83,6 +84,7 @@ impl<'a> PipelineEngine<'a> {
                 status.from_run = Some(run);
                 status.properties = properties;
                 status.started_ms = Some(now);
+                self.set_warnings(&name, warnings);
                 self.finish_step(&name, StepState::Cached, "");
             }
             Err(reason) => (status.cache_note, status.inputs) = (truncate_reason(&reason), inputs),
@@ -96,6 +98,15 @@ impl<'a> PipelineEngine<'a> {
             produced_model.filter(|model| self.model_version_identity(model).is_empty())
         {
             return Err(format!("its model `{model}` was deleted"));
+        }
+
+        // Pipelines that are generated now read a metric that AutoML did not always report.
+        let metrics = &entry.properties["metrics"];
+        let is_automl = metrics.as_object().is_some_and(|it| {
+            it.keys().any(|name| name.starts_with("gain:")) && it.contains_key("baseline")
+        });
+        if is_automl && metrics[CHECKED_GAIN_METRIC].is_null() {
+            return Err("an earlier release trained its model, with a weaker check".into());
         }
 
         let needs_approval = [KIND_TRANSFORM, Analysis::NAME].contains(&entry.record.kind.as_str());

@@ -144,6 +144,9 @@ pub struct PipelineRunStatus {
     #[serde(skip_serializing_if = "is_default")]
     #[serde(rename = "starts_singly")]
     pub starts_one_at_a_time: bool,
+    /// The models that the run has trained and then refused, each with the reason.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub refused_models: BTreeMap<String, String>,
     /// When the run ended.
     pub ended_ms: Option<u64>,
 }
@@ -157,6 +160,9 @@ pub struct StepStatus {
     /// Why the step failed or was skipped, a condition's comparison, or who answered a callback.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub reason: String,
+    /// The warnings of the step's record, once the step has ended.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
     /// The number of attempts so far.
     #[serde(skip_serializing_if = "is_default")]
     pub attempts: u32,

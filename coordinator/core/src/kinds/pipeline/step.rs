@@ -3,6 +3,8 @@
 //!
 //! An *unowned* record, such as a model or endpoint, outlives the run.
 
+mod warnings;
+
 use std::collections::BTreeMap;
 
 use api::ids::Name;
@@ -271,7 +273,11 @@ impl<'a> PipelineEngine<'a> {
                 let reason = format!("{outcome}: {}{metric_sources}", descriptions.join(" and "));
                 self.succeed(instance, json!({ OUTCOME_PROPERTY: outcome }), &reason)
             }
-            StepAction::Fail(message) => Err(to_plain_string(&resolve("", message)?).into()),
+            StepAction::Fail(message) => {
+                let message = to_plain_string(&resolve("", message)?);
+                self.note_refused_models(instance.step, &message);
+                Err(message.into())
+            }
             StepAction::Callback { arguments, timeout_ms, .. } => {
                 let arguments = resolve("", arguments)?;
                 self.check_size(&arguments)?;
@@ -390,6 +396,9 @@ impl<'a> PipelineEngine<'a> {
         let outcome = properties::terminal_state(&key.kind, &row);
         let is_left_running = outcome.is_none() && self.is_stopping && is_unowned();
         self.step_status_mut(&instance.name).record = Some(record.clone());
+        if outcome.is_some() {
+            self.copy_warnings(&instance.name, &key);
+        }
         match outcome {
             Some((Phase::Succeeded, _)) => {}
             Some((Phase::Failed, reason)) => {
@@ -437,7 +446,10 @@ impl<'a> PipelineEngine<'a> {
                 let outputs = cache::output_locations(&properties);
                 let time_ms = view.now.0;
                 let properties = properties.clone();
-                let entry = CacheEntry { run, time_ms, record, inputs, outputs, properties };
+                let status = self.status.steps.get(&instance.name);
+                let warnings = status.map(|it| it.warnings.clone()).unwrap_or_default();
+                let entry =
+                    CacheEntry { run, time_ms, record, inputs, outputs, properties, warnings };
                 let pipeline = self.spec.pipeline.clone();
                 let step = instance.name.clone();
                 CacheStoreRequest { pipeline, project_prefix: String::new(), step, entry }

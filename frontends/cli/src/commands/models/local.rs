@@ -38,6 +38,11 @@ pub async fn serve(global: &GlobalArgs, args: &ServeArgs) -> Result<()> {
     let mut model = locate_model(global, &args.model).await?;
     select_engine(&mut model, args)?;
     let on_gpu = args.gpu || args.gpus.is_some();
+    // The server of any other model prints this itself.
+    if let Some(warning) = model.info.failed_check_warning(&model.id).filter(|_| model.is_built_in)
+    {
+        eprintln!("warning: {}", output::sanitize(&warning));
+    }
 
     let print_serving_message = |address: SocketAddr, gpu: Option<Gpu>| {
         let device_note = gpu.map(|gpu| format!(" on the GPU ({})", gpu.properties().name));

@@ -17,12 +17,13 @@ use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 
 use crate::args::GlobalArgs;
+use crate::commands::train::scores;
 use crate::error::{CliError, Result};
 use crate::{follow, output, waiting};
 
 /// Reports each step as it starts or ends, then prints the result. Fails unless the run succeeds.
 pub async fn watch(global: &GlobalArgs, client: &ClusterClient, id: &str) -> Result<()> {
-    let (run, outcome) = follow_run(global, client, id, &progress_bar(global)).await?;
+    let (run, outcome) = follow_run(global, client, id, &progress_bar(global), None).await?;
     match (global.json, &outcome) {
         (true, _) => show_run(global, client, &run).await?,
         (false, Ok(())) => output::print_line(&output::sanitize(&describe_outcome(&run))),
@@ -46,12 +47,13 @@ pub fn progress_bar(global: &GlobalArgs) -> ProgressBar {
 }
 
 /// Reports each step as it starts or ends. Returns the finished run and its outcome, which is an
-/// error unless it succeeded.
+/// error unless it succeeded. The warnings of `quiet_step` are left to the caller.
 pub async fn follow_run(
     global: &GlobalArgs,
     client: &ClusterClient,
     id: &str,
     bar: &ProgressBar,
+    quiet_step: Option<&str>,
 ) -> Result<(RecordOf<PipelineRun>, Result<()>)> {
     let steps = client.record::<PipelineCopy>(id).await?.spec.definition.steps;
     let order: BTreeMap<&str, usize> = steps.iter().map(|step| &*step.name).zip(0..).collect();
@@ -86,13 +88,18 @@ pub async fn follow_run(
                 false => step_details(id, name, step),
             };
             match global.json {
-                true => output::print_json(
-                    &json!({ "event": "step", "step": name, "state": step.state, "details": details }),
-                ),
+                true => output::print_json(&json!({
+                    "event": "step", "step": name, "state": step.state, "details": details,
+                    "warnings": step.warnings,
+                })),
                 false => {
                     let line =
                         output::sanitize(format!("{name}: {}  {details}", step.state).trim_end());
                     bar.suspend(|| eprintln!("{line}"));
+
+                    if step.state != StepState::Running && quiet_step != Some(name) {
+                        warning_lines(name, step).for_each(|it| bar.suspend(|| eprintln!("{it}")));
+                    }
                 }
             }
         }
@@ -134,6 +141,10 @@ pub async fn follow_run(
     Ok((run, Err(error)))
 }
 
+fn warning_lines<'a>(name: &'a str, step: &'a StepStatus) -> impl Iterator<Item = String> + 'a {
+    step.warnings.iter().map(move |text| output::sanitize(&format!("warning: {name}: {text}")))
+}
+
 /// Prints why steps wait, whenever a reason changes. Prints JSON events if `json` is set, and
 /// otherwise lines above the progress bar.
 async fn print_wait_reasons(
@@ -171,19 +182,23 @@ async fn print_wait_reasons(
 }
 
 /// Formats the score of an `automl` training step, such as "test auc 0.9313, baseline 0.5000
-/// (gain 0.8626)". The gain is the number that the pipeline's quality check compares.
+/// (gain 0.8626: it removes 86 % of the baseline's error)". The pipeline's quality check compares
+/// the gain.
 fn format_score(step: &StepStatus) -> Option<String> {
     // Skip the step that registers the model, which has the same metrics but no output.
     step.properties.get("output")?;
     let metrics = step.properties["metrics"].as_object()?;
     let name = metrics.keys().find_map(|name| name.strip_prefix("gain:"))?;
-    let metric_for =
-        |part: &str| metrics.get(&format!("{part}:{name}"))?.as_f64().map(output::format_metric);
+    let metric_for = |part: &str| metrics.get(&format!("{part}:{name}"));
 
-    let test_score = metric_for("test")?;
-    let baseline_score = metric_for("baseline")?;
-    let gain = metric_for("gain")?;
-    Some(format!("test {name} {test_score}, baseline {baseline_score} (gain {gain})"))
+    let test_score = scores::format_score(name, metric_for("test")?);
+    let baseline_score = scores::format_score(name, metric_for("baseline")?);
+    let gain = metric_for("gain")?.as_f64()?;
+    let meaning = match gain >= 0.005 {
+        true => format!(": it removes {:.0} % of the baseline's error", gain * 100.0),
+        false => String::new(),
+    };
+    Some(format!("test {name} {test_score}, baseline {baseline_score} (gain {gain:.4}{meaning})"))
 }
 
 /// Formats the details that are shown next to a step's state.
@@ -258,6 +273,7 @@ pub(super) async fn show_run(
                 "cache": status.cache_note, "attempts": status.attempts, "record": status.record,
                 "from_run": status.from_run, "token": status.token, "arguments": status.arguments,
                 "properties": status.properties, "started_ms": status.started_ms, "ended_ms": status.ended_ms,
+                "warnings": status.warnings,
             })
         };
         output::print_json(&json!({
@@ -292,6 +308,12 @@ pub(super) async fn show_run(
         flatten_nodes(&nodes).map(format_row).collect(),
         "no steps",
     );
+
+    let warnings = flatten_nodes(&nodes).flat_map(|node| warning_lines(&node.name, &node.status));
+    for (index, warning) in warnings.enumerate() {
+        let gap = if index == 0 { "\n" } else { "" };
+        output::print_line(&format!("{gap}{warning}"));
+    }
 
     let outputs = flatten_nodes(&nodes)
         .filter_map(|node| Some((&node.name, node.status.properties["output"].as_str()?)));

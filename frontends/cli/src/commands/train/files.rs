@@ -243,11 +243,14 @@ impl PipelineTemplate<'_> {
             ("trials", training.max_trials.map(|_| parameter("trials"))),
             ("problem", optional_string(&training.problem)),
             ("metric", optional_string(&training.metric)),
+            ("positive", optional_string(&training.positive_class)),
+            ("weight", optional_string(&training.weight_column)),
             ("seed", Some(training.seed).filter(|it| *it > 0).map(toml::Value::from)),
             ("horizon", training.horizon.map(toml::Value::from)),
             ("time-column", optional_string(&training.time_column)),
             ("series", string_array(&training.series_columns)),
             ("frequency", optional_string(&training.frequency)),
+            ("known", string_array(&training.known_columns)),
         ];
         entries.into_iter().filter_map(|(key, value)| Some((key, value?))).collect()
     }

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use api::units::TimeSpan;
 use api::{JobSpec, Name};
 use clap::Args;
+use clap::builder::NonEmptyStringValueParser;
 use python::automl::{AutoMlRequest, METRICS, PROBLEM_TYPES};
 
 use crate::commands::{flow, table};
@@ -29,6 +30,12 @@ pub struct TrainOptions {
     /// The metric to optimise [default: auc for two classes, accuracy for more, r2 for regression].
     #[arg(long, value_parser = METRICS)]
     pub metric: Option<String>,
+    /// For two classes: the one that precision, recall and F1 describe [default: the rarer one].
+    #[arg(long, value_name = "CLASS", allow_negative_numbers = true, value_parser = NonEmptyStringValueParser::new())]
+    pub positive: Option<String>,
+    /// The column with each row's weight in the training and in the scores. The model does not use it to predict.
+    #[arg(long, value_name = "COLUMN", value_parser = NonEmptyStringValueParser::new())]
+    pub weight: Option<String>,
     /// The random seed for the split and the search [default: 0].
     #[arg(long, value_name = "N")]
     pub seed: Option<u32>,
@@ -48,7 +55,7 @@ pub struct TrainOptions {
     /// The fraction of rows held out for testing [default: 0.2].
     #[arg(long, value_name = "FRACTION", help_heading = "Test set")]
     pub test_fraction: Option<f64>,
-    /// Test on the latest rows by this column.
+    /// Test on the latest rows by this column. With --split-group, on the latest rows of new groups.
     #[arg(long, value_name = "COLUMN", help_heading = "Test set")]
     pub split_time: Option<String>,
     /// Keep rows with the same value in this column together, such as those of one customer.
@@ -66,6 +73,9 @@ pub struct TrainOptions {
     /// The time between two steps [default: inferred from the timestamps].
     #[arg(long, value_name = "STEP", help_heading = "Forecasts")]
     pub frequency: Option<String>,
+    /// Comma-separated columns whose future values are known, such as prices and holidays. May be repeated.
+    #[arg(long, value_name = "COLUMNS", help_heading = "Forecasts")]
+    pub known: Vec<String>,
 }
 
 /// Parses a duration into seconds. A plain number is accepted, so that a pipeline parameter can
@@ -98,6 +108,8 @@ impl TrainOptions {
             max_trials: options.trials,
             problem: options.problem,
             metric: options.metric,
+            positive_class: options.positive,
+            weight_column: options.weight,
             seed: options.seed.unwrap_or_default(),
             test_fraction: options.test_fraction,
             split_time: options.split_time,
@@ -108,6 +120,7 @@ impl TrainOptions {
             time_column: options.time_column,
             series_columns: options.series,
             frequency: options.frequency,
+            known_columns: options.known,
             ..AutoMlRequest::default()
         })
     }

@@ -9,6 +9,7 @@ use history::curves::CurveSelection;
 use indicatif::ProgressBar;
 use serde_json::{Value, json};
 
+use super::scores::{self, format_score};
 use crate::output;
 
 /// The name of the pipeline's training step.
@@ -23,14 +24,10 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 const MAX_SILENCE: Duration = Duration::from_secs(30);
 
 /// A table whose first row is the header.
-type TableRows = Vec<Vec<String>>;
+pub(super) type TableRows = Vec<Vec<String>>;
 
-fn array_items(value: &Value) -> &[Value] {
+pub(super) fn array_items(value: &Value) -> &[Value] {
     value.as_array().map(Vec::as_slice).unwrap_or_default()
-}
-
-fn format_score(value: &Value) -> String {
-    value.as_f64().map_or_else(|| "-".to_owned(), output::format_metric)
 }
 
 /// Describes the target, such as "`churn`: 2 classes (no, yes)".
@@ -118,29 +115,6 @@ fn summary_lines(report: &Value) -> Vec<String> {
     lines
 }
 
-/// Builds the table of scores, starting with the metric that the search optimised.
-fn scores_table(report: &Value) -> TableRows {
-    let main_metric = to_plain_string(&report["metric"]);
-    let baseline = &report["baseline"];
-    let scores_by_split =
-        ["test", "validation"].map(|key| report[key].as_object().filter(|it| !it.is_empty()));
-    let other_metrics =
-        scores_by_split.into_iter().flatten().take(1).flat_map(|scores| scores.keys());
-    let names =
-        std::iter::once(&main_metric).chain(other_metrics.filter(|name| **name != main_metric));
-
-    let format_row = |name: &String| {
-        let values = [&report["test"], &report["validation"], &baseline["test"]];
-        std::iter::once(name.clone())
-            .chain(values.map(|scores| format_score(&scores[name])))
-            .collect()
-    };
-
-    let baseline_heading = format!("baseline ({})", to_plain_string(&baseline["name"]));
-    let header = vec!["metric".into(), "test".into(), "validation".into(), baseline_heading];
-    std::iter::once(header).chain(names.map(format_row)).collect()
-}
-
 fn ensemble_table(report: &Value) -> TableRows {
     let metric = to_plain_string(&report["metric"]);
     let format_row = |candidate: &Value| {
@@ -149,7 +123,7 @@ fn ensemble_table(report: &Value) -> TableRows {
         Some(vec![
             to_plain_string(&candidate["name"]),
             weight,
-            format_score(&candidate["validation"][&metric]),
+            format_score(&metric, &candidate["validation"][&metric]),
         ])
     };
     let header = vec!["member".into(), "weight".into(), format!("validation {metric}")];
@@ -196,7 +170,12 @@ pub(super) fn print_report(report: &Value) {
 
     output::print_line("");
     summary_lines(report).iter().for_each(|line| output::print_line(&output::sanitize(line)));
-    print_table(scores_table(report));
+    print_table(scores::scores_table(report));
+    print_table(scores::stricter_tests_table(report));
+    for (index, sentence) in scores::explanations(report).iter().enumerate() {
+        let gap = if index == 0 { "\n" } else { "" };
+        output::print_line(&format!("{gap}{}", output::sanitize(sentence)));
+    }
     for (index, warning) in warnings(report).iter().enumerate() {
         let gap = if index == 0 { "\n" } else { "" };
         output::print_line(&format!("{gap}warning: {}", output::sanitize(warning)));
@@ -212,14 +191,16 @@ pub(super) fn print_report(report: &Value) {
 /// Renders report.html. `charts_json` is the content of the model's pictures.json.
 pub(super) fn render_html(report: &Value, charts_json: &str) -> String {
     let notes_in_summary = sampling_messages(report);
+    let stricter_tests = Some(scores::stricter_tests_table(report)).filter(|rows| rows.len() > 1);
+    let mut tables = vec![("Scores", scores::scores_table(report))];
+    tables.extend(stricter_tests.map(|rows| ("Stricter tests", rows)));
+    tables.push(("Ensemble members", ensemble_table(report)));
+
     let page = console::ModelReport {
         title: to_plain_string(&report["model"]),
-        summary: summary_lines(report),
+        summary: [summary_lines(report), scores::explanations(report)].concat(),
         warnings: warnings(report),
-        tables: vec![
-            ("Scores", scores_table(report)),
-            ("Ensemble members", ensemble_table(report)),
-        ],
+        tables,
         notes: array_items(&report["notes"])
             .iter()
             .map(to_plain_string)

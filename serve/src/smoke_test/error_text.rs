@@ -1,0 +1,119 @@
+//! Extracts a model's own error from its response to the replayed request.
+//!
+//! The error goes into the endpoint's record, which more people can read than the requests. Errors
+//! often quote their input, so every word of the request's values is left out.
+
+use std::collections::BTreeSet;
+
+use api::display::truncate;
+use axum::http::StatusCode;
+use serde_json::Value;
+
+const MAX_ERROR_CHARS: usize = 300;
+const MASK: &str = "…";
+
+/// Describes a failed response on one line, such as "500 Internal Server Error (KeyError): 'tax'".
+pub(super) fn describe_failure(status: StatusCode, response: &[u8], request: &[u8]) -> String {
+    let response = String::from_utf8_lossy(response);
+    let text = json_message(&response).unwrap_or_else(|| response.into_owned());
+
+    let mut description = status.to_string();
+    let mut message = text.as_str();
+    if let Some((exception_type, exception_message)) = find_exception(&text) {
+        description += &format!(" ({exception_type})");
+        message = exception_message;
+    }
+
+    let one_line = Vec::from_iter(message.split_whitespace()).join(" ");
+    let masked = mask_request_values(&one_line, request);
+    if masked.contains(char::is_alphanumeric) {
+        description += &format!(": {}", truncate(&masked, MAX_ERROR_CHARS));
+    }
+    description
+}
+
+/// Finds the message in the JSON errors of the common model servers.
+fn json_message(response: &str) -> Option<String> {
+    let document: Value = serde_json::from_str(response).ok()?;
+    let pointers = ["/error/message", "/error", "/message", "/Message", "/detail"];
+    pointers.iter().find_map(|it| document.pointer(it)?.as_str()).map(str::to_owned)
+}
+
+/// Returns the type and the message of the exception in the last Python traceback.
+fn find_exception(text: &str) -> Option<(&str, &str)> {
+    let (_, traceback) = text.rsplit_once("Traceback (most recent call last):")?;
+    let line = traceback.lines().find(|line| !line.is_empty() && !line.starts_with(' '))?;
+    let (name, message) = line.split_once(':').unwrap_or((line, ""));
+    name.chars().all(|it| is_word_character(it) || it == '.').then_some((name, message))
+}
+
+fn is_word_character(character: char) -> bool {
+    character.is_alphanumeric() || character == '_'
+}
+
+fn words(text: &str) -> impl Iterator<Item = String> {
+    text.split(|it| !is_word_character(it)).filter(|it| !it.is_empty()).map(str::to_lowercase)
+}
+
+/// Returns the words of a request, except the keys of its JSON objects, which name columns.
+fn private_words(request: &[u8]) -> BTreeSet<String> {
+    let documents = serde_json::Deserializer::from_slice(request).into_iter::<Value>();
+    let Ok(mut pending) = documents.collect::<Result<Vec<_>, _>>() else {
+        return words(&String::from_utf8_lossy(request)).collect();
+    };
+
+    let mut private = BTreeSet::new();
+    while let Some(value) = pending.pop() {
+        match value {
+            Value::Array(items) => pending.extend(items),
+            Value::Object(fields) => pending.extend(fields.into_values()),
+            Value::String(text) => private.extend(words(&text)),
+            Value::Number(number) => private.extend(words(&number.to_string())),
+            Value::Bool(_) | Value::Null => {}
+        }
+    }
+    private
+}
+
+fn mask_request_values(message: &str, request: &[u8]) -> String {
+    let private = private_words(request);
+    // The numbers in a binary request cannot be recognized, so none is shown.
+    let is_binary = str::from_utf8(request).is_err();
+    let is_private = |word: &str| {
+        private.contains(&word.to_lowercase()) || (is_binary && word.starts_with(char::is_numeric))
+    };
+
+    let mut masked = String::new();
+    for piece in message.split_inclusive(|it| !is_word_character(it)) {
+        let word = piece.trim_end_matches(|it| !is_word_character(it));
+        masked += if is_private(word) { MASK } else { word };
+        masked += &piece[word.len()..];
+    }
+    masked
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_error_keeps_its_words_and_loses_the_requests_values() {
+        let json_request = br#"{"instances": [{"name": "Ann Lee", "age": 41}]}"#;
+        let traceback =
+            "Traceback (most recent call last):\n  f()\nValueError: bad age 41 of ann\n";
+
+        for (response, request, expected) in [
+            (r#"{"error": "no column `tax`"}"#, &json_request[..], ": no column `tax`"),
+            (traceback, json_request, " (ValueError): bad age … of …"),
+            ("cannot\nparse 'Lee'", b"Ann Lee,41\n", ": cannot parse '…'"),
+            ("float32 got 0.25", b"\x93NUMPY", ": float32 got ….…"),
+            ("41", json_request, ""),
+            ("", json_request, ""),
+        ] {
+            assert_eq!(
+                describe_failure(StatusCode::BAD_REQUEST, response.as_bytes(), request),
+                format!("400 Bad Request{expected}")
+            );
+        }
+    }
+}
