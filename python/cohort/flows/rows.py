@@ -199,6 +199,30 @@ def balance(table: FlowTable, settings: Settings) -> None:
         table.store(f"(SELECT *, unnest(range({copies})) FROM {table.sql}) ORDER BY place")
 
 
+def drop_rows_of_mixed_groups(table: FlowTable, group_sql: str, part: int, fraction: float) -> None:
+    """After a split by time, gives each group either to `part` or to the parts before it, and drops its other rows.
+
+    The groups with the fewest earlier rows go to `part`, until it has `fraction` of the rows that remain.
+    """
+    key = f"hash({group_sql}::VARCHAR)"
+    counts = (
+        f"SELECT {key} AS group_key, count_if(part = {part}) AS late, count_if(part < {part}) AS early "
+        f"FROM {table.sql} WHERE part <= {part} GROUP BY 1"
+    )
+    order = f"ORDER BY early / (early + late), {row_hash_sql(table, 'split', 'group_key')}"
+    totals = (
+        f"SELECT *, sum(late) OVER ({order}) - late AS late_before, "
+        f"sum(early) OVER () - sum(early) OVER ({order}) AS early_after FROM ({counts})"
+    )
+    new_groups, _ = table.db.keep(
+        f"SELECT group_key FROM ({totals}) WHERE late > 0 AND early_after > 0 "
+        f"AND late_before < {fraction} * (late_before + early_after + early)"
+    )
+
+    is_new = f"{key} IN (SELECT group_key FROM {new_groups})"
+    table.store(f"{table.sql} WHERE part > {part} OR (part = {part}) = ({is_new}) ORDER BY place")
+
+
 def split(table: FlowTable, settings: Settings) -> None:
     method = settings["method"]
     validation_fraction = settings["validation"]
@@ -253,6 +277,17 @@ def split(table: FlowTable, settings: Settings) -> None:
 
     part = f"CASE WHEN NOT {is_held_out} THEN 0 WHEN {is_test} THEN 2 ELSE 1 END"
     table.sql = f"(SELECT * REPLACE ({part} AS part) FROM {table.sql})"
+    if "group" in settings and not table.keeps_all_rows:
+        group_sql = table.column(settings["group"]).sql
+        rows_before = table.rows
+        for index, fraction in ((2, test_fraction), (1, validation_fraction / (1 - test_fraction))):
+            if fraction:
+                drop_rows_of_mixed_groups(table, group_sql, index, fraction)
+        if lost_rows := rows_before - table.rows:
+            table.notes.append(
+                f"to keep both the times and the groups apart, it drops {format_count(lost_rows, 'row')}"
+            )
+
     table.parts = [
         name
         for name, fraction in zip(SPLIT_NAMES, (1, validation_fraction, test_fraction), strict=True)

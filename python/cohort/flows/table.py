@@ -75,6 +75,8 @@ class FlowTable:
         self.carried_columns: list[str] = []
         # The names of the splits. Empty until the rows are split.
         self.parts: list[str] = []
+        # Whether a split by time and group keeps the rows that belong to no part.
+        self.keeps_all_rows = False
         # Applies a later split step now, so that fitting sees only the training rows.
         self.split_early: Callable[[], None] = lambda: None
         self.notes: list[str] = []

@@ -8,5 +8,7 @@ for the same search. On a large table, the search uses a sample (`sampling.py`),
 
 REPORT_FILE = "report.json"
 FLOW_FILE = "flow.toml"
+# Holds the reason if the model has failed the check against the baseline. The registry marks such a model.
+FAILED_CHECK_FILE = "failed-check.txt"
 # The class labels as spelled in the input table. Only saved for jobs from the SageMaker API.
 LABELS_FILE = "labels.json"

@@ -34,8 +34,8 @@ from ...files import InputError, format_count, format_list, format_value
 from .. import pictures
 from ..job import Job
 from ..peers import Peers
-from ..results import Evaluation
-from . import FLOW_FILE, REPORT_FILE, checkpoint
+from ..results import Evaluation, roc_curve
+from . import FAILED_CHECK_FILE, FLOW_FILE, REPORT_FILE, checkpoint
 from .autopilot import Autopilot
 from .forecast import prepared as forecast
 from .measures import MINIMIZED_METRICS
@@ -46,6 +46,8 @@ if TYPE_CHECKING:
 
 # Random guessing often reaches this AUC on a test set of a few hundred rows.
 CHANCE_AUC = 0.55
+# The default `min_gain` of a table's pipeline.
+MIN_USEFUL_GAIN = 0.01
 
 
 def log_dataset_summary(job: Job, data: PreparedData) -> None:
@@ -54,6 +56,8 @@ def log_dataset_summary(job: Job, data: PreparedData) -> None:
         f"{len(data.classes)} classes: {format_list(data.classes)}" if data.classes else "numbers"
     )
     job.log(f"the target is {format_value(report['target'])}, with {target_kind}")
+    if report.get("positive") is not None:
+        job.log(f"the positive class is {format_value(report['positive'])}")
     job.log(
         f"{format_count(report['rows']['train'], 'row')} for training, {report['rows']['test']:,} for testing"
     )
@@ -64,6 +68,16 @@ def log_dataset_summary(job: Job, data: PreparedData) -> None:
         job.log(f"warning: {warning['message']}")
 
 
+def error_reduction(metric: str, model_score: float, baseline_score: float) -> float:
+    """Returns the fraction of the baseline's error that the model removes, from -1 to 1."""
+    is_error = metric in MINIMIZED_METRICS
+    error = model_score if is_error else 1 - model_score
+    baseline_error = baseline_score if is_error else 1 - baseline_score
+    if baseline_error <= 0:
+        return 0.0 if error <= 0 else -1.0
+    return max(-1.0, 1 - error / baseline_error)
+
+
 def compare_with_baseline(
     metric: str, test: dict[str, float], baseline: dict[str, float]
 ) -> dict[str, float]:
@@ -71,21 +85,6 @@ def compare_with_baseline(
 
     `gain` is the fraction of the baseline's error that the model removes.
     """
-
-    def error_reduction(name: str, model_score: float, baseline_score: float) -> float:
-        error, baseline_error = (
-            (model_score, baseline_score)
-            if name in MINIMIZED_METRICS
-            else (1 - model_score, 1 - baseline_score)
-        )
-        return (
-            max(-1.0, 1 - error / baseline_error)
-            if baseline_error > 0
-            else 0.0
-            if error <= 0
-            else -1.0
-        )
-
     model_score, baseline_score = (float(f"{it[metric]:.5g}") for it in (test, baseline))
     relative_gain = error_reduction(metric, model_score, baseline_score)
 
@@ -105,69 +104,122 @@ def compare_with_baseline(
     }
 
 
-def record_scores(job: Job, report: dict[str, Any]) -> None:
-    """Records the scores, and warns if they are missing, poor or suspiciously good."""
+def checked_gain(report: dict[str, Any], gain: float) -> float:
+    """Returns the metric that new pipelines compare with `min_gain`: the gain, as far as the check confirms it."""
+    check = report["check"]
+    if report["problem"] != "forecast":
+        return gain if check["passed"] else min(gain, 0.0)
+
+    # A forecast's `min_gain` is negative, so a failure must be lower still.
+    if not check["passed"]:
+        return -1.0
+    scores = check["score"], check["baseline"]["score"]
+    return 0.0 if None in scores else max(0.0, round(error_reduction(check["metric"], *scores), 4))
+
+
+def collect_metrics(report: dict[str, Any]) -> dict[str, float]:
     metric = report["metric"]
-    baseline = report["baseline"]
+    # Saved pipelines compare a forecast with the baseline that they were written for.
+    baseline = report.get("seasonal_baseline", report["baseline"])["test"]
+    intervals = report.get("intervals", {})
     scores = {
         "validation": report["validation"],
         "test": report["test"],
-        "baseline": baseline["test"],
+        "baseline": baseline,
+        "test_low": {name: low for name, (low, _) in intervals.items()},
+        "test_high": {name: high for name, (_, high) in intervals.items()},
     }
+    # If two columns give the same kind of split, the first one wins.
+    for split in reversed(report.get("other_splits", ())):
+        scores[split["kind"]] = {split["metric"]: split["score"]}
     metrics = {
         f"{split}:{name}": value
         for split, split_scores in scores.items()
         for name, value in split_scores.items()
     }
 
-    comparable_metrics = [
-        it for it in (metric, "accuracy", "mae") if it in report["test"] and it in baseline["test"]
-    ]
-    if comparable_metrics:
-        metrics |= compare_with_baseline(comparable_metrics[0], report["test"], baseline["test"])
+    compared = next(
+        it for it in (metric, "accuracy", "mae") if it in report["test"] and it in baseline
+    )
+    metrics |= compare_with_baseline(compared, report["test"], baseline)
+    if compared in intervals:
+        metrics["score_low"], metrics["score_high"] = intervals[compared]
+    return metrics
+
+
+def record_scores(job: Job, report: dict[str, Any]) -> None:
+    """Records the scores and the check, and warns if they are missing, poor or suspiciously good."""
+    metric = report["metric"]
+    check = report["check"]
+    metrics = collect_metrics(report)
+
+    # On a large test set, even a useless gain is significant.
+    if check["passed"] and report["problem"] != "forecast" and metrics["gain"] < MIN_USEFUL_GAIN:
+        reason = f"its gain of {metrics['gain']:g} over {report['baseline']['name']} is below {MIN_USEFUL_GAIN}"
+        check |= {"passed": False, "verdict": "tie", "reason": reason}
+
+    metrics["checked_gain"] = checked_gain(report, metrics["gain"])
+    metrics["check_passed"] = check["passed"]
     job.report(report["trials"] + 1, metrics, "")
 
-    model_score = report["test"].get(metric)
-    baseline_score = baseline["test"].get(metric)
-    warning = ""
-    if model_score is None or baseline_score is None:
-        warning = f"the test rows all have the same target, so {metric} is undefined"
-    else:
-        job.log(f"test {metric}: {model_score:.4g}; {baseline['name']}: {baseline_score:.4g}")
-        if metrics["gain"] < 0.01:
-            margin = (metrics["score"] - metrics["baseline"]) * (
-                -1 if metric in MINIMIZED_METRICS else 1
-            )
-            warning = (
-                f"the model is {'worse' if margin < 0 else 'hardly better'} than {baseline['name']}"
-            )
-        elif (
-            max(report["test"].get(it, 0) for it in ("auc", "r2")) > 0.9999
-            and report["problem"] != "multiclass"
-        ):
-            warning = f"the model is almost perfect: check that {format_list([it for it, _ in report['importances'][:3]])} are known at prediction time, or use --ignore"
+    def warn(message: str) -> None:
+        job.log(f"warning: {message}")
+        report["warnings"].append({"column": "", "kind": "score", "message": message})
 
-    if warning:
-        job.log(f"warning: {warning}")
-        report["warnings"].append({"column": "", "kind": "score", "message": warning})
+    baseline = report["baseline"]
+    if metric in report["test"] and metric in baseline["test"]:
+        job.log(
+            f"test {metric}: {report['test'][metric]:.4g}; {baseline['name']}: {baseline['test'][metric]:.4g}"
+        )
+    else:
+        warn(f"the test rows all have the same target, so {metric} is undefined")
+
+    # An earlier attempt may have left this file behind.
+    (job.model / FAILED_CHECK_FILE).unlink(missing_ok=True)
+    best_fraction = max(report["test"].get(it, 0) for it in ("auc", "r2"))
+    if not check["passed"]:
+        warn(f"the model fails the check against the baseline: {check['reason']}")
+        (job.model / FAILED_CHECK_FILE).write_text(check["reason"], encoding="utf-8")
+    elif check["verdict"] != "better":
+        job.log(f"note: {check['reason']}")
+        report["notes"].append(check["reason"])
+    elif best_fraction > 0.9999 and report["problem"] != "multiclass":
+        columns = format_list([it for it, _ in report["importances"][:3]])
+        warn(
+            f"the model is almost perfect: check that {columns} are known at prediction time, or use --ignore"
+        )
 
 
 def finish(job: Job, data: PreparedData, result: TrainingResult) -> None:
     is_known = data.test.labels >= 0 if data.classes else slice(None)
     labels = data.test.labels[is_known]
-    test_results = Evaluation("test", labels, result.test[is_known], data.test.weights(labels))
-    charts = (
-        test_results.build_charts([str(it) for it in data.classes or ()])
-        if len(test_results.labels)
-        else []
-    )
-    if charts and data.classes:
-        predicted_classes = result.model.guesses(test_results.predictions)
-        charts[0] = pictures.confusion_matrix_chart(
-            "test", test_results.labels, predicted_classes, [str(it) for it in data.classes]
-        )
+    predictions = result.test[is_known]
+    weights = data.test.score_weights(is_known)
+    classes = [str(it) for it in data.classes or ()]
+
+    charts = []
+    if len(labels):
+        charts = Evaluation("test", labels, predictions, weights).build_charts(classes)
+    if charts and classes:
+        guesses = result.model.guesses(predictions)
+        charts[0] = pictures.confusion_matrix_chart("test", labels, guesses, classes)
+
+    positive = data.positive
+    if positive is not None and (
+        curve := roc_curve(labels == positive, predictions[:, positive], weights)
+    ):
+        charts[1] = pictures.roc_chart("test", [(classes[positive], *curve)])
 
     job.finish([*charts, pictures.importance_chart("columns", data.report["importances"])])
+
+
+def check_settings(settings: dict[str, Any]) -> None:
+    """Refuses settings that would have no effect."""
+    if settings["known"] and not settings["horizon"]:
+        raise InputError("`known` is for forecasts: set `horizon`, or remove it")
+    for name in ("positive", "weight"):
+        if settings[name] and settings["horizon"]:
+            raise InputError(f"`{name}` does not apply to a forecast: remove it")
 
 
 def write(folder: Path, data: PreparedData) -> None:
@@ -184,6 +236,7 @@ def train(job: Job, scratch: Path) -> None:
         key: None for key in ("problem", "metric") if job.settings[key] == "auto"
     }
 
+    check_settings(settings)
     if any(it.is_sharded for it in job.channels.values()) and job.count > 1:
         raise InputError("each instance needs the whole table: use FullyReplicated")
     if not settings["flow"] and (job.channels.keys() - {"test"}) != {"train"}:
@@ -219,6 +272,7 @@ def train(job: Job, scratch: Path) -> None:
         # Import lazily, because the ML libraries are slow to load.
         from .forecast.training import ForecastTraining
         from .training import Training
+        from .verdict import judge
 
         training_class = ForecastTraining if settings["horizon"] else Training
         training = training_class(job, data, START_TIME, may_sample=not needs_whole_table)
@@ -226,6 +280,8 @@ def train(job: Job, scratch: Path) -> None:
             return
 
         data.report |= result.report
+        if not settings["horizon"]:
+            data.report |= judge(training, result)
         record_scores(job, data.report)
         if isinstance(training, ForecastTraining):
             training.finish(result)
@@ -239,6 +295,7 @@ def train(job: Job, scratch: Path) -> None:
         )
         (job.model / "requirements.txt").write_text(f"{requirements}duckdb=={version('duckdb')}\n")
         write(job.model, data)
+        (job.checkpoints / checkpoint.CHECKPOINT_FILE).unlink(missing_ok=True)
 
     if job.rank == 0:
         output = Path(os.environ.get("CLUSTER_OUTPUT_DIR") or job.base / "output/data")

@@ -12,6 +12,14 @@ from .search import Candidate, FitResult, Search
 CHECKPOINT_FILE = "automl-checkpoint.npz"
 # The attributes of `Search` (described there) that are saved under the key "plan". The names are part of the format.
 SEARCH_STATE_ATTRIBUTES = ("compared", "rate", "cost", "most", "reserve")
+# Checkpoints from before these settings existed must still match.
+LATER_SETTINGS = ("positive", "weight", "known")
+
+
+def describe_settings(job: Job) -> str:
+    """Returns the part of a checkpoint's identity that does not depend on the data."""
+    settings = {name: it for name, it in job.settings.items() if it or name not in LATER_SETTINGS}
+    return f"{job.seed} {settings}"
 
 
 def save(
@@ -51,7 +59,7 @@ def needs_whole_table(job: Job) -> bool:
 
     with numpy.load(path) as arrays:
         state = json.loads(str(arrays["state"]))
-    has_same_settings = state["identity"].endswith(f" {job.seed} {job.settings}")
+    has_same_settings = state["identity"].endswith(f" {describe_settings(job)}")
     return bool(has_same_settings and state["candidates"] and not state.get("may_sample"))
 
 

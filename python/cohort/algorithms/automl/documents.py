@@ -132,11 +132,15 @@ def build_insights_files(report: Settings) -> dict[str, str]:
     statistics = {"version": 0.0, "dataset": {"item_count": test_rows}}
     statistics[section] = {name: {"value": it} for name, it in test.items()}
 
-    headers = ("metric", "validation", "test", f"test of {baseline['name']}")
-    rows = (
-        (metric, report["validation"].get(metric), test[metric], baseline["test"].get(metric))
-        for metric in test
-    )
+    def build_row(metric: str) -> Sequence[Any]:
+        is_of_class = metric in ("f1", "precision", "recall") and report.get("positive") is not None
+        name = f"{metric} of {report['positive']}" if is_of_class else metric
+        interval = " to ".join(f"{it:.4g}" for it in report.get("intervals", {}).get(metric, ()))
+        validation = report["validation"].get(metric)
+        return name, validation, test[metric], interval, baseline["test"].get(metric)
+
+    headers = ("metric", "validation", "test", "95 % interval", f"test of {baseline['name']}")
+    rows = map(build_row, test)
     return {
         "statistics.json": json.dumps(statistics),
         "report.html": html_page("Model quality", table(headers, rows)),

@@ -16,7 +16,9 @@ from ...flows.profile import SAMPLE_ROWS, profile_table
 from ...flows.settings import Settings
 from ...flows.table import FlowTable
 from ...reading.database import NUMERIC_TYPES, quoted, unique
-from .target import ID_NAME_PATTERN, Target, is_row_id
+from .copies import find_copies
+from .structure import find_serial_columns
+from .target import ID_NAME_PATTERN, Target, is_id_with_gaps, is_row_id, whole_number_columns
 
 POSTCODE = re.compile(r"(?i)(.*[\W_])?(zip|plz|(zip|post|postal)[\W_]?code)")
 # In a small table, a legitimate column may predict the target well, so dropping it as a leak takes a higher score.
@@ -78,10 +80,17 @@ class FlowDrafter:
 
         self.time = settings["split_time"]
         self.group = settings["split_group"]
-        if self.time and self.group:
-            raise InputError("the test set can be split by time or by group, not both: choose one")
-        if self.time or self.group:
-            table.column(self.time or self.group)
+        self.weight = settings["weight"]
+        for name in filter(None, (self.time, self.group, self.weight)):
+            table.column(name)
+        if self.time and self.time == self.group:
+            raise InputError(
+                f"{format_value(self.time)} is both the time and the group of the split: choose one"
+            )
+        if self.weight == table.target:
+            raise InputError(
+                f"{format_value(self.weight)} is the target, so it cannot be the weight"
+            )
 
         self.ignored_columns = parse_column_names(table, settings["ignore"])
         if table.target in (*self.ignored_columns, self.group):
@@ -144,7 +153,7 @@ class FlowDrafter:
 
         distinct = self.aggregate_sample(lambda it: f"count(DISTINCT {it})", list(table.columns))
         # If some column is mostly unique, equal rows are probably copies. Otherwise, different records may be equal
-        # by chance.
+        # by chance, which `copies.py` decides once the ids are gone.
         if 2 * max(distinct.values()) >= min(table.rows, SAMPLE_ROWS):
             self.add(
                 "A duplicate row could end up in both the training and test sets.", "duplicates"
@@ -156,9 +165,6 @@ class FlowDrafter:
                     "message": f"duplicate rows are dropped: {format_count(duplicate_count, 'row')}",
                 }
             )
-        elif 20 * duplicate_count > table.rows:
-            text = f"{format_count(duplicate_count, 'row')} match an earlier row, and are kept; if they are duplicates, test scores are optimistic: add the `duplicates` step to the flow"
-            self.warnings.append({"column": "", "kind": "duplicates", "message": text})
 
     def fix_column_types(self) -> None:
         for column in self.table.source.layout["columns"]:
@@ -203,10 +209,43 @@ class FlowDrafter:
         is_constant = self.table.db.one(f"SELECT {tests} FROM {self.table.sql}") if names else ()
         return list(itertools.compress(names, is_constant))
 
-    def drop_misleading_columns(self, text_columns: Sequence[str]) -> None:
+    def without_copies(self, target: Target, ids: Sequence[str]) -> FlowTable | None:
+        """Returns the table with one row of each set of copies, or None if it has no copies."""
+        unused = (*ids, *self.ignored_columns, self.group, self.weight)
+        features = {it: self.table.columns[it] for it in self.features() if it not in unused}
+        if not features:
+            return None
+        copies = find_copies(
+            self.table, features, target.has_classes, find_serial_columns(self.table)
+        )
+        if not copies:
+            return None
+
+        table = copy.copy(self.table)
+        keyed_rows = f"(SELECT place, {copies.key_sql} AS copy_key FROM {table.sql})"
+        table.filter_rows(f"place IN (SELECT min(place) FROM {keyed_rows} GROUP BY copy_key)")
+        table.store(f"{table.sql} ORDER BY place")
+        return table
+
+    def is_id(self, column_profile: Settings, text_columns: Sequence[str]) -> bool:
+        name = column_profile["name"]
+        rows = min(self.table.rows, SAMPLE_ROWS)
+        if column_profile["type"] == "text":
+            min_distinct = 0.95 * max(rows - column_profile["missing"], rows / 2)
+            return name not in text_columns and column_profile["distinct"] >= min_distinct
+        if 2 * column_profile["distinct"] <= rows:
+            return False
+        return is_row_id(self.table, name) or is_id_with_gaps(self.table, name)
+
+    def drop_misleading_columns(self, target: Target, text_columns: Sequence[str]) -> None:
         table, table_profile = self.table, profile_table(self.table)
         column_profiles = {it["name"]: it for it in table_profile["profile"]}
-        rows = min(table.rows, SAMPLE_ROWS)
+        ids = [it for it in self.features() if self.is_id(column_profiles[it], text_columns)]
+        # Among copies, every column with many values seems to predict the target.
+        has_leaks = any(it["kind"] == "leak" for it in table_profile["warnings"])
+        if has_leaks and (originals := self.without_copies(target, ids)):
+            table_profile = profile_table(originals)
+
         warning_by_column = {
             it["column"]: it for it in table_profile["warnings"] if it["kind"] != "identifier"
         }
@@ -219,16 +258,10 @@ class FlowDrafter:
         for name in self.features():
             column_profile = column_profiles[name]
             warning = warning_by_column.get(name, {})
-            is_unique = (
-                column_profile["type"] == "text"
-                and name not in text_columns
-                and column_profile["distinct"]
-                >= 0.95 * max(rows - column_profile["missing"], rows / 2)
-            )
-            if name in (*self.kept, *self.ignored_columns, self.time, self.group):
+            if name in (*self.kept, *self.ignored_columns, self.time, self.group, self.weight):
                 continue
 
-            if is_unique or (2 * column_profile["distinct"] > rows and is_row_id(table, name)):
+            if name in ids:
                 columns_to_drop["identifier"].append(name)
                 self.warn(name, "identifier", "looks like an id, and is left out")
             elif name in constant_columns:
@@ -259,6 +292,7 @@ class FlowDrafter:
             *itertools.chain(*columns_to_drop.values()),
             *self.ignored_columns,
             self.group,
+            self.weight,
         }:
             reason = (
                 "; ".join(it["message"] for it in self.warnings[:3]) or "it has only the target"
@@ -281,6 +315,8 @@ class FlowDrafter:
                 "method": "time" if self.time else "group",
                 "column": self.time or self.group,
             }
+        if self.time and self.group:
+            step_settings["group"] = self.group
         reason = "The search never sees the test rows. Its folds are split the same way."
         self.add(reason, "split", **step_settings, test=self.settings["test_fraction"])
 
@@ -293,6 +329,11 @@ class FlowDrafter:
             "Excluded as requested.",
             "drop",
             columns=[it for it in self.ignored_columns if it != self.group],
+        )
+        self.add(
+            "The weights of the rows are not a feature.",
+            "drop",
+            columns=[self.weight] if self.weight in self.table.columns else [],
         )
 
     def warn_about_leaky_date_spans(self, spans: Mapping[str, list[str]]) -> None:
@@ -314,13 +355,15 @@ class FlowDrafter:
     def add_feature_steps(self, text_columns: Sequence[str]) -> None:
         code_columns = [
             it
-            for it in self.features("integer")
+            for it in whole_number_columns(self.table)
             if POSTCODE.fullmatch(it) or ID_NAME_PATTERN.fullmatch(it)
         ]
         self.add(
             "These numbers are categories, not quantities.",
             "convert",
-            columns=[it for it in code_columns if it not in (*self.kept, self.time)],
+            columns=[
+                it for it in code_columns if it not in (*self.kept, self.time, self.table.target)
+            ],
             to="text",
         )
 
@@ -359,7 +402,7 @@ class FlowDrafter:
     def complete(self, target: Target) -> None:
         """Adds the steps that follow `clean_rows`."""
         text_columns = self.find_free_text_columns()
-        self.drop_misleading_columns(text_columns)
+        self.drop_misleading_columns(target, text_columns)
         self.split(target)
         self.add_feature_steps(text_columns)
         # List leaks first.

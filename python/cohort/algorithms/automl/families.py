@@ -48,6 +48,9 @@ class Fold:
     rounds: int
     # A `time.monotonic` timestamp.
     deadline: float
+    # The user's row weights, with a mean of about 1, or None.
+    weights: Any = None
+    held_weights: Any = None
 
     @property
     def is_past_deadline(self) -> bool:
@@ -57,6 +60,13 @@ class Fold:
     def max_rounds(self) -> int:
         """Caps the rounds by dataset size, because the loss on small separable data never stops falling."""
         return self.rounds or min(MAX_ROUNDS, 100 + 2 * len(self.labels))
+
+    def held_loss(self, outputs: numpy.ndarray) -> Any:
+        """Returns the mean loss of the outputs for the first validation rows."""
+        count = len(outputs)
+        losses = row_losses(outputs, self.held_labels[:count], self.classes > 0)
+        weights = None if self.held_weights is None else self.held_weights[:count]
+        return numpy.average(losses, weights=weights)
 
     def choice(self, regression: str, binary: str, multiclass: str) -> str:
         return multiclass if self.classes > 2 else binary if self.classes else regression
@@ -100,9 +110,16 @@ def fit_lightgbm(fold: Fold, settings: Settings) -> tuple[bytes, int]:
     params["min_data_per_group"] = min(100, 1 + len(fold.labels) // 50)
 
     rows = lightgbm.Dataset(
-        fold.train.features, fold.labels, categorical_feature=fold.train.categorical
+        fold.train.features,
+        fold.labels,
+        weight=fold.weights,
+        categorical_feature=fold.train.categorical,
     )
-    validation = [rows.create_valid(fold.held.features, fold.held_labels)] if fold.held else []
+    validation = (
+        [rows.create_valid(fold.held.features, fold.held_labels, fold.held_weights)]
+        if fold.held
+        else []
+    )
     model = lightgbm.train(
         params,
         rows,
@@ -120,6 +137,8 @@ def fit_xgboost(fold: Fold, settings: Settings) -> tuple[bytes, int]:
     params = {"objective": fold.choice("reg:squarederror", "binary:logistic", "multi:softprob")}
     params |= {"seed": fold.seed, "nthread": fold.train.threads, "verbosity": 0, **settings}  # type: ignore[dict-item]
     rows = fold.train.for_xgboost(fold.labels)
+    if fold.weights is not None:
+        rows.set_weight(fold.weights)
     validation = fold.held and fold.held.for_xgboost()
     class_params = {"num_class": fold.classes} if fold.classes > 2 else {}
     model = xgboost.Booster(params | class_params, [rows, validation] if validation else [rows])
@@ -134,7 +153,7 @@ def fit_xgboost(fold: Fold, settings: Settings) -> tuple[bytes, int]:
             outputs = model.predict(validation, validate_features=False).reshape(
                 validation.num_row(), -1
             )
-            loss = row_losses(outputs, fold.held_labels, fold.classes > 0).mean()
+            loss = fold.held_loss(outputs)
 
         if loss < best_loss:
             best_loss = loss
@@ -159,10 +178,14 @@ def fit_catboost(fold: Fold, settings: Settings) -> tuple[bytes, int]:
     params |= {"iterations": fold.max_rounds, "thread_count": fold.train.threads}
     params |= {"allow_writing_files": False, "logging_level": "Silent", "boosting_type": "Plain"}
 
+    def to_pool(batch: Batch, labels: numpy.ndarray, weights: Any) -> Any:
+        pool = batch.for_catboost(labels)
+        return pool if weights is None else pool.set_weight(weights)
+
     model = catboost.CatBoost(params | settings)
     model.fit(
-        fold.train.for_catboost(fold.labels),
-        eval_set=fold.held and fold.held.for_catboost(fold.held_labels),
+        to_pool(fold.train, fold.labels, fold.weights),
+        eval_set=fold.held and to_pool(fold.held, fold.held_labels, fold.held_weights),
         early_stopping_rounds=2 * early_stopping_patience(settings["learning_rate"])
         if fold.held
         else None,
@@ -196,10 +219,10 @@ def fit_linear(fold: Fold, settings: Settings) -> tuple[bytes, int]:
         model = linear_model.LogisticRegression(C=1 / penalty, max_iter=50, warm_start=True)
         # Fit 50 iterations at a time, so that the deadline can be checked in between.
         for _ in range(6):
-            if model.fit(rows, fold.labels).n_iter_[0] < 50 or fold.is_past_deadline:
+            if model.fit(rows, fold.labels, fold.weights).n_iter_[0] < 50 or fold.is_past_deadline:
                 break
     else:
-        model = linear_model.Ridge(penalty).fit(rows, fold.labels)
+        model = linear_model.Ridge(penalty).fit(rows, fold.labels, fold.weights)
 
     return saved(
         [(numpy.atleast_2d(model.coef_).T, numpy.atleast_1d(model.intercept_))], settings["pieces"]
@@ -232,6 +255,8 @@ def fit_network(fold: Fold, settings: Settings) -> tuple[bytes, int]:
     for epoch in range(1, 1 + (fold.rounds or MAX_EPOCHS)):
         # On a large table, each epoch uses only a sample.
         sample = rng.permutation(len(rows))[: 64 * batch_size]
+        if fold.weights is not None:
+            sample = rng.choice(len(rows), len(sample), p=fold.weights / fold.weights.sum())
         model.partial_fit(rows[sample], labels[sample], **class_params)
 
         update_rate = max(0.1, 3 / (2 + epoch))
@@ -252,7 +277,7 @@ def fit_network(fold: Fold, settings: Settings) -> tuple[bytes, int]:
         loss = -epoch
         if fold.held:
             outputs = forward(fold.held.dense(pieces)[:10_000], averaged_layers, fold.classes > 0)
-            loss = row_losses(outputs, fold.held_labels[:10_000], fold.classes > 0).mean()
+            loss = fold.held_loss(outputs)
         if loss < best_loss:
             best_loss = loss
             best_epoch = epoch
@@ -274,7 +299,7 @@ def fit_forest(fold: Fold, settings: Settings) -> tuple[bytes, int]:
     )
 
     for count in range(FOREST_TREES // 10, FOREST_TREES + 1, FOREST_TREES // 10):
-        model.set_params(n_estimators=count).fit(fold.train.dense(0), fold.labels)
+        model.set_params(n_estimators=count).fit(fold.train.dense(0), fold.labels, fold.weights)
         if (
             fold.is_past_deadline
             or sum(it.tree_.node_count for it in model.estimators_) > MAX_FOREST_NODES

@@ -21,7 +21,7 @@ from . import ensemble, families
 from .ensemble import Batch, pack_arrays, unpack_arrays
 from .features import DenseEncoder
 from .sampling import Shards
-from .search import ALL_ROWS, FitResult, Task
+from .search import ALL_ROWS, SET_ASIDE, FitResult, Task
 
 # A fit gets one thread per this many cells. Large tables thus get fewer workers, and fewer copies in memory.
 CELLS_PER_THREAD = 5_000_000
@@ -35,7 +35,7 @@ class Data:
     labels: Any
     # The number of classes, or 0 for regression.
     classes: int
-    # The validation fold of each row, or -1 for rows that are never held out.
+    # The validation fold of each row, or a negative number for rows that are never held out.
     folds: Any
     test: Any
     dense: DenseEncoder
@@ -44,23 +44,34 @@ class Data:
     shards: Shards | None = None
     mean: float = 0.0
     deviation: float = 1.0
+    # The user's row weights divided by `weight_scale`, or None.
+    weights: Any = None
+    weight_scale: float = 1.0
 
-    def training_rows(self, task: Task) -> tuple[Any, Any]:
-        """Returns the features and labels on which a task fits its model."""
+    def weights_of(self, is_selected: numpy.ndarray) -> Any:
+        return None if self.weights is None else self.weights[is_selected]
+
+    def training_rows(self, task: Task) -> tuple[Any, Any, Any]:
+        """Returns the features, labels and weights on which a task fits its model."""
         if not (self.shards and task.shards):
             is_train = self.folds != task.fold
-            return self.features[is_train], self.labels[is_train]
+            if task.fold != ALL_ROWS:
+                is_train &= self.folds != SET_ASIDE
+            return self.features[is_train], self.labels[is_train], self.weights_of(is_train)
 
         labels = self.shards.load(task.shards, "label")
         if not self.classes:
             labels = (labels - self.mean) / self.deviation
-        return self.shards.load(task.shards, "features"), labels
+        weights = None
+        if self.weights is not None:
+            weights = self.shards.load(task.shards, "weight") / self.weight_scale
+        return self.shards.load(task.shards, "features"), labels, weights
 
 
 def run_task(data: Data, task: Task, threads: int) -> FitResult:
     start = time.monotonic()
     is_validation = data.folds == task.fold
-    features, labels = data.training_rows(task)
+    features, labels, weights = data.training_rows(task)
     train, validation, test = (
         Batch(it, data.dense, threads) for it in (features, data.features[is_validation], data.test)
     )
@@ -78,6 +89,8 @@ def run_task(data: Data, task: Task, threads: int) -> FitResult:
         seed,
         task.rounds,
         deadline,
+        weights,
+        data.weights_of(is_validation),
     )
     content, rounds = families.fit(task.family, fold, task.settings)
 

@@ -11,7 +11,7 @@ THRESHOLD_SENSITIVE_METRICS = ("balanced_accuracy", "f1", "precision", "recall")
 
 
 def positive_class(class_priors: numpy.ndarray) -> int:
-    """Returns the positive class of a binary problem: the one that is rarer in training."""
+    """Returns the default positive class of a binary problem: the one that is rarer in training."""
     return int(class_priors[1] <= class_priors[0])
 
 
@@ -20,9 +20,11 @@ def classification_metrics(
     predicted_classes: numpy.ndarray,
     class_priors: numpy.ndarray,
     weights: numpy.ndarray | None = None,
+    positive: int | None = None,
 ) -> dict[str, float]:
     """Scores predicted classes. `class_priors` holds the class frequencies in training."""
     class_count = len(class_priors)
+    positive = positive_class(class_priors) if positive is None else positive
     # Scale the weights so that no row counts less than 1, which the divisions below rely on.
     row_counts = numpy.ones(len(labels)) if weights is None else weights / weights.min()
     true_positives, actual_counts = (
@@ -30,9 +32,7 @@ def classification_metrics(
         for it in (labels == predicted_classes, labels >= 0)
     )
     predicted_counts = numpy.bincount(predicted_classes, row_counts, class_count)
-    scored_classes = (
-        [positive_class(class_priors)] if class_count == 2 else actual_counts + predicted_counts > 0
-    )
+    scored_classes = [positive] if class_count == 2 else actual_counts + predicted_counts > 0
     recall = true_positives / actual_counts.clip(1)
     precision = true_positives / predicted_counts.clip(1)
 
@@ -58,6 +58,7 @@ def measure(
     predictions: numpy.ndarray,
     class_priors: numpy.ndarray | None,
     weights: numpy.ndarray | None = None,
+    positive: int | None = None,
 ) -> dict[str, float]:
     metrics = Evaluation("", labels, predictions, weights).metrics()
     if not model.classes:
@@ -69,7 +70,7 @@ def measure(
     log_likelihoods = numpy.log(true_class_probability.clip(1e-15))
     metrics["log_loss"] = float(-numpy.average(log_likelihoods, weights=weights))
     return metrics | classification_metrics(
-        labels, model.guesses(predictions), class_priors, weights
+        labels, model.guesses(predictions), class_priors, weights, positive
     )
 
 
@@ -79,6 +80,7 @@ def tune_class_factors(
     predictions: numpy.ndarray,
     class_priors: numpy.ndarray,
     weights: numpy.ndarray | None = None,
+    positive: int | None = None,
 ) -> list[float] | None:
     """Returns the `Ensemble.factors` that maximize the metric, searching over powers of the class priors."""
     if metric not in THRESHOLD_SENSITIVE_METRICS:
@@ -86,17 +88,17 @@ def tune_class_factors(
 
     # Powers of two equal priors stay equal and could not move the decision threshold. Binary problems therefore use
     # fixed, unequal values instead of the priors.
-    base = (
-        numpy.array([1, 0.05] if class_priors[1] <= class_priors[0] else [0.05, 1])
-        if len(class_priors) == 2
-        else class_priors
-    )
+    base = class_priors
+    if len(class_priors) == 2:
+        is_symmetric = positive is None or metric == "balanced_accuracy"
+        favored_class = positive_class(class_priors) if is_symmetric else positive
+        base = numpy.array([1, 0.05] if favored_class else [0.05, 1])
 
     candidates = [base**-power for power in sorted(numpy.linspace(-0.5, 1.5, 41), key=abs)]
     best = max(
         candidates,
         key=lambda it: classification_metrics(
-            labels, (predictions * it).argmax(axis=1), class_priors, weights
+            labels, (predictions * it).argmax(axis=1), class_priors, weights, positive
         )[metric],
     )
     return [float(it) for it in best]

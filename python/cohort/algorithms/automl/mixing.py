@@ -26,19 +26,34 @@ def true_class_probability(outputs: numpy.ndarray, labels: numpy.ndarray) -> Any
     return outputs[numpy.arange(len(labels)), labels].clip(1e-5)
 
 
-def loss_for_metric(metric: str, labels: numpy.ndarray, width: int) -> Callable[[Any], float]:
+def loss_for_metric(
+    metric: str, labels: numpy.ndarray, width: int, row_weights: numpy.ndarray | None = None
+) -> Callable[[Any], float]:
     """Returns the loss for outputs with `width` columns. The default is squared error, which is less noisy than
     accuracy.
     """
+
+    def mean(losses: numpy.ndarray) -> float:
+        if row_weights is None:
+            return float(losses.mean())
+        return float(numpy.average(losses, axis=0, weights=row_weights).mean())
+
     if metric == "log_loss":
-        return lambda it: float(-numpy.log(true_class_probability(it, labels)).mean())
+        return lambda it: mean(-numpy.log(true_class_probability(it, labels)))
 
     truth = (labels[:, None] == numpy.arange(width) if width > 1 else labels[:, None]).astype(
         "float32"
     )
     if metric == "mae":
-        return lambda it: float(abs(it - truth).mean())
-    return lambda it: float(((it - truth) ** 2).mean())
+        return lambda it: mean(abs(it - truth))
+    return lambda it: mean((it - truth) ** 2)
+
+
+def draw_rows(rng: numpy.random.Generator, count: int, size: int, row_weights: Any) -> Any:
+    """Draws `size` of `count` rows with replacement, in proportion to their weights."""
+    if row_weights is None:
+        return rng.integers(count, size=size)
+    return rng.choice(count, size, p=row_weights / row_weights.sum())
 
 
 def rank_loss(labels: numpy.ndarray) -> Callable[[Any], float]:
@@ -66,7 +81,12 @@ def select_greedily(
     return best_weights
 
 
-def fit_ensemble_weights(outputs: Sequence[Any], labels: numpy.ndarray, metric: str) -> list[float]:
+def fit_ensemble_weights(
+    outputs: Sequence[Any],
+    labels: numpy.ndarray,
+    metric: str,
+    row_weights: numpy.ndarray | None = None,
+) -> list[float]:
     """Returns one weight per candidate, given each candidate's validation outputs."""
     rng = numpy.random.default_rng(0)
     mean_weights = numpy.zeros(len(outputs))
@@ -77,7 +97,7 @@ def fit_ensemble_weights(outputs: Sequence[Any], labels: numpy.ndarray, metric: 
         candidate_indices = numpy.sort(
             rng.permutation(len(outputs))[: max(4, math.ceil(candidate_fraction * len(outputs)))]
         )
-        sample = rng.integers(rows, size=min(rows, MAX_SAMPLE_CELLS // width))
+        sample = draw_rows(rng, rows, min(rows, MAX_SAMPLE_CELLS // width), row_weights)
         uses_rank_loss = metric == "auc" and width == 1 and rows <= SMALL_DATASET_ROWS and bag % 2
         loss = (
             rank_loss(labels[sample])

@@ -1,10 +1,7 @@
 """Runs a flow (a list of data preparation steps), generated or user-supplied, and loads its output as arrays."""
 
 import copy
-import csv
-import itertools
 import json
-import sys
 import tempfile
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
@@ -15,10 +12,10 @@ from typing import Any
 
 import numpy
 
-from ... import table as reader
 from ...files import InputError, format_count, format_list, format_value
 from ...flows import model
 from ...flows.engine import (
+    SOURCE,
     StepError,
     StepRunner,
     attribute_errors,
@@ -32,11 +29,7 @@ from ...flows.settings import Settings
 from ...flows.table import FlowTable
 from ...reading import Column, Database, Frame, zones
 from ...reading.database import NUMERIC_TYPES
-from ...reading.sources import files_of
-from ...serving import tables
-from ...serving.formats import RequestError
-from ..flow.serve import Served
-from . import sampling
+from . import sampling, separate_test
 from . import target as targets
 from .draft import FlowDrafter, format_flow
 from .features import MAX_CATEGORIES, FeatureEncoder
@@ -44,16 +37,15 @@ from .loading import (
     LabeledRows,
     TableLoader,
     check_target_range,
-    count_strata,
-    encode_labels,
-    strata_of,
 )
-from .sampling import Shards, StratifiedSampler
+from .measures import positive_class
+from .sampling import Shards
+from .spelling import choose_target_type
+from .split_columns import SplitColumns
+from .structure import SplitCandidate
 from .target import Target
 
 MEMORY_MIB = 1024
-# Number of rows passed through the saved flow at a time.
-FLOW_BATCH_ROWS = 20_000
 
 
 @dataclass
@@ -74,6 +66,12 @@ class PreparedData:
     origins: dict[str, list[int]] = field(default_factory=dict)
     # The training rows of a large table. `train` is then the first shard.
     shards: Shards | None = None
+    # The index of the positive class of a binary problem.
+    positive: int | None = None
+    # The columns by which a stricter test could split the rows.
+    split_candidates: list[SplitCandidate] = field(default_factory=list)
+    # Marks the rows of a separate test table that are copies of training rows. None if there are none.
+    test_copies: Any = None
 
 
 def prepare(
@@ -116,9 +114,16 @@ def prepare(
 
 @contextmanager
 def open_sources(
-    flow: Settings, paths: Mapping[str, Path], folder: Path, notes: list[str]
+    flow: Settings,
+    paths: Mapping[str, Path],
+    folder: Path,
+    notes: list[str],
+    revise: Callable[[Database, dict[str, Frame]], None] | None = None,
 ) -> Iterator[tuple[Database, dict[str, Frame]]]:
-    """Opens a flow's source tables, and appends the reader's remarks to `notes`."""
+    """Opens a flow's source tables, and appends the reader's remarks to `notes`.
+
+    `revise` may replace tables while files can still be read.
+    """
     with (
         tempfile.TemporaryDirectory(dir=folder.parent) as scratch,
         Database(Path(scratch), MEMORY_MIB) as db,
@@ -127,6 +132,8 @@ def open_sources(
             frames = {
                 name: read_source(db, flow, name, paths.get(name)) for name in source_settings(flow)
             }
+            if revise:
+                revise(db, frames)
         except StepError as failure:
             raise InputError(str(failure).removeprefix("table `source`: ")) from None
         notes += [it for frame in frames.values() for it in frame.notes]
@@ -171,7 +178,16 @@ def prepare_table(
     may_sample: Callable[[], bool] = lambda: True,
 ) -> PreparedData:
     """A large table leaves its shards below `scratch`, which defaults to the parent of `folder`."""
-    with open_sources(flow, paths, folder, notes) as (db, frames):
+
+    def retype_target(db: Database, frames: dict[str, Frame]) -> None:
+        table = start(db, flow, frames, is_strict)
+        source = paths.get(SOURCE)
+        if kind := choose_target_type(table, source, settings["problem"], settings["metric"]):
+            flow[SOURCE]["types"] = {flow["target"]: kind}
+            frames[SOURCE] = read_source(db, flow, SOURCE, source)
+
+    revise = None if settings["flow"] else retype_target
+    with open_sources(flow, paths, folder, notes, revise) as (db, frames):
         find_target = partial(
             targets.infer_target, problem=settings["problem"], metric=settings["metric"]
         )
@@ -190,30 +206,34 @@ def prepare_table(
             table = start(db, flow, frames, is_strict)
 
         steps = list(flow.get("steps") or ())
-        method = "random"
-        order_sql = "0"
         if not any(it.get("type") == "split" for it in steps):
             steps.append({"type": "split", "test": settings["test_fraction"]})
             notes += ["the flow has no split, so the test rows are sampled at random"] * (
                 "test" not in paths
             )
 
+        split_columns = SplitColumns(table, steps, settings["weight"])
+        # With a separate test table, all rows are for training, so the split must not leave any out.
+        table.keeps_all_rows = "test" in paths
         previous_columns = dict(table.columns)
+        previous_rows = table.rows
         for number, step_notes in StepRunner(table, steps):
             step = steps[number - 1]
             if settings["flow"] and step["type"] == "drop":
                 warnings += dropped_leak_warnings(table, previous_columns)
             previous_columns = dict(table.columns)
             notes += [f"step {number}: {it}" for it in step_notes]
-            if step["type"] == "split" and step.get("method") in ("time", "group"):
-                method = step["method"]
-                order_sql = table.column(step["column"]).sql
-                table.carried_columns.append(order_sql)
+            split_columns.follow(step)
+            if step["type"] == "split" and table.rows < previous_rows:
+                warnings.append(describe_split_loss(previous_rows - table.rows, previous_rows))
+            previous_rows = table.rows
             if step.get("method") == "oversample":
                 notes.append(
-                    "duplicate rows make validation scores optimistic; the test is not affected"
+                    "duplicate rows can make validation scores optimistic; the test is not affected"
                 )
 
+        if not table.unservable_reason:
+            split_columns.take_weight()
         with attribute_errors(len(steps), "the result"):
             target = find_target(table)
             if table.unservable_reason or len(table.columns) < 2:
@@ -228,13 +248,14 @@ def prepare_table(
                 warnings += [
                     it for it in profile_table(table)["warnings"] if it["kind"] != "missing"
                 ]
-            loader = TableLoader(table, target, order_sql, "test" in paths, may_sample)
+            loader = TableLoader(table, target, split_columns, "test" in paths, may_sample)
             max_shards = 1 if settings["draft_only"] else sampling.MAX_SHARDS
-            data = fetch_arrays(loader, method, scratch or folder.parent, max_shards)
+            data = fetch_arrays(loader, split_columns.method, scratch or folder.parent, max_shards)
             required_columns = model.save(table, folder)
 
         data.file = format_flow(flow, reasons)
-        data.method = method
+        data.method = split_columns.method
+        data.split_candidates = split_columns.candidates
         data.report |= {
             "warnings": warnings + data.report["warnings"],
             "notes": notes,
@@ -242,10 +263,13 @@ def prepare_table(
         }
         data.report["example"] = example_request(table, required_columns)
         if "test" in paths:
-            data.test = read_test_table(data, table, paths["test"], folder, may_sample)
+            data.test = separate_test.read_test_table(
+                data, split_columns, paths["test"], folder, may_sample
+            )
+            separate_test.find_shared_groups(data)
             # A draft stores only the sample of a large table, and would understate the overlap.
             if not (data.shards and settings["draft_only"]):
-                warn_about_test_overlap(data)
+                separate_test.find_shared_rows(data)
 
     if not len(data.test.labels):
         raise InputError(
@@ -263,6 +287,12 @@ def prepare_table(
             {"column": target.name, "kind": "classes", "message": message}
         )
 
+    if settings["positive"]:
+        data.positive = targets.find_positive_class(target, data.classes, settings["positive"])
+    elif target.problem == "binary":
+        labels = data.train.labels
+        data.positive = positive_class(numpy.bincount(labels, data.train.weights(labels)))
+
     rows = {
         "source": table.source.rows,
         "train": data.train.total_rows,
@@ -273,12 +303,24 @@ def prepare_table(
         "target": target.name,
         "metric": target.metric,
         "classes": data.classes,
+        "positive": data.classes[data.positive]
+        if data.classes and data.positive is not None
+        else None,
+        "weight": settings["weight"] or None,
         "rows": rows,
     }
     if data.train.sampler or data.test.sampler:
         data.report["sampling"] = describe_samples(data)
         data.report["notes"] += data.report["sampling"]["messages"]
     return data
+
+
+def describe_split_loss(lost_rows: int, all_rows: int) -> Settings:
+    message = (
+        f"the split by group and time leaves out {lost_rows:,} of the {all_rows:,} rows: "
+        "the earlier rows of the test's groups, and the later rows of the others"
+    )
+    return {"column": "", "kind": "split", "message": message}
 
 
 def describe_samples(data: PreparedData) -> Settings:
@@ -303,29 +345,6 @@ def describe_samples(data: PreparedData) -> Settings:
             "rare classes are oversampled; probabilities and scores are corrected for that"
         )
     return {"search_rows": search_rows, "test_rows": test_rows, "messages": messages}
-
-
-def warn_about_test_overlap(data: PreparedData) -> None:
-    """Warns if the test table shares more rows with the training data than chance would explain."""
-
-    def hash_rows(rows: LabeledRows) -> Any:
-        digest = rows.labels.astype(float).view("uint64")
-        for cells in rows.features.T:
-            digest = (digest ^ digest >> 32) * 0x9E3779B97F4A7C15 + cells.view("uint32")
-        return digest
-
-    train_hashes, counts = numpy.unique(hash_rows(data.train), return_counts=True)
-    test_hashes = hash_rows(data.test)
-    is_copy = numpy.isin(test_hashes, train_hashes)
-    is_repeated = counts > 1
-    for rows in data.shards.rows_outside_sample() if data.shards else ():
-        other_hashes = hash_rows(LabeledRows(rows["features"], rows["label"]))
-        is_copy |= numpy.isin(test_hashes, other_hashes)
-        is_repeated |= numpy.isin(train_hashes, other_hashes)
-
-    if is_copy.sum() >= 5 and is_copy.mean() > 0.2 + counts[is_repeated].sum() / counts.sum():
-        message = f"{is_copy.mean():.0%} of the test rows are also in the training set, so test scores are optimistic"
-        data.report["warnings"].append({"column": "", "kind": "duplicates", "message": message})
 
 
 def example_request(table: FlowTable, required_columns: list[str]) -> dict[str, Any]:
@@ -353,8 +372,9 @@ def fetch_arrays(
         )
 
     loaded = loader.load(split_method, scratch, max_shards)
-    warnings = list[Settings]()
-    if missing := table.rows - loaded.train.total_rows - loaded.test.total_rows:
+    warnings = loader.warnings
+    used_rows = loaded.train.total_rows + loaded.test.total_rows
+    if missing := table.rows - used_rows - loader.left_out_rows:
         message = f"{format_value(target.name)} is missing in {format_count(missing, 'row')}: these rows are dropped"
         warnings.append({"column": target.name, "kind": "missing", "message": message})
 
@@ -375,87 +395,3 @@ def fetch_arrays(
         origin = min(column.origins) if len(column.origins) == 1 else name
         prepared.origins.setdefault(origin, []).append(index)
     return prepared
-
-
-def read_test_table(
-    data: PreparedData, table: FlowTable, path: Path, folder: Path, may_sample: Callable[[], bool]
-) -> LabeledRows:
-    """Reads a separate test table through the same code path as inference requests."""
-    flow = Served()
-    name = data.target.name
-    connection = flow.load(folder)
-    if flow.inputs["label"] is None or table.columns[name].sql != table.source.columns[name].sql:
-        raise InputError(
-            "the flow computes the target, so it cannot read a test table: split its source"
-        )
-
-    input_layout: Settings = flow.inputs | {
-        "needed": sorted([*flow.inputs["needed"], flow.inputs["label"]])
-    }
-    normalized_csv = table.db.new_file("csv")
-    parse_label = float if table.columns[name].type in NUMERIC_TYPES else str
-
-    def labeled_batches() -> Iterator[tuple[list[list[str]], Any]]:
-        """Yields the rows that have a target, with their labels."""
-        label_index = cells.names.index(
-            input_layout["layout"]["columns"][input_layout["label"]]["name"]
-        )
-        batch_rows = min(FLOW_BATCH_ROWS, sampling.CHUNK_CELLS // len(cells.names))
-        csv.field_size_limit(sys.maxsize)
-        with normalized_csv.open(newline="", encoding="utf-8") as file:
-            rows = (row for row in csv.reader(file) if row[label_index])
-            while batch := list(itertools.islice(rows, batch_rows)):
-                values = [parse_label(row[label_index]) for row in batch]
-                yield batch, encode_labels(values, data.classes)
-
-    try:
-        root = path if path.is_dir() else path.parent
-        integer_types = {column: it for column, it in flow.types.items() if it == "integer"}
-        cells = reader.read(
-            files_of(path), normalized_csv, root=root, like=input_layout, types=integer_types
-        )
-        positions = [cells.names.index(it["name"]) for it in tables.needed_columns(flow.inputs)]
-        all_labels = (labels for _, labels in labeled_batches())
-        sampler = plan_test_sample(data, all_labels, table.seed)
-        if sampler and not may_sample():
-            sampler = None
-
-        matrices = []
-        label_batches = []
-        for batch, labels in labeled_batches():
-            is_used = numpy.full(len(batch), True)
-            if sampler:
-                is_used = sampler.assign_parts(strata_of(labels, data.classes)) == 0
-
-            used_rows = itertools.compress(batch, is_used)
-            if inputs := [[row[it] or None for it in positions] for row in used_rows]:
-                matrices.append(data.features.encode_rows(flow.prepared(inputs, connection)))
-                label_batches.append(labels[is_used])
-        if not matrices:
-            raise InputError(f"no row has a value of {format_value(name)}")
-    except (InputError, RequestError) as error:
-        raise InputError(f"the test table: {error.args[-1]}") from None
-    finally:
-        connection.close()
-
-    test = LabeledRows(numpy.vstack(matrices), numpy.hstack(label_batches), sampler)
-    data.report["notes"] += [f"the test table: {it}" for it in cells.notes]
-    if missing := cells.rows - test.total_rows:
-        data.report["notes"].append(
-            f"the test table is missing the target in {format_count(missing, 'row')}: these rows are dropped"
-        )
-    return test
-
-
-def plan_test_sample(
-    data: PreparedData, label_batches: Iterator[Any], seed: int
-) -> StratifiedSampler | None:
-    """Returns a sampler for a separate test table, or None if neither it nor the training table is large."""
-    sizes = numpy.zeros(count_strata(data.classes), int)
-    for labels in label_batches:
-        sizes += numpy.bincount(strata_of(labels, data.classes), minlength=len(sizes))
-
-    shard_rows = sampling.max_shard_rows(len(data.features.sizes), len(data.classes or ()))
-    if not (data.shards or sampling.is_large(int(sizes.sum()), shard_rows)):
-        return None
-    return StratifiedSampler(sizes.tolist(), sampling.max_test_sample_rows(shard_rows), seed)

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import numpy
+from numpy.lib.recfunctions import repack_fields
 
 SHARD_CELLS = 10_000_000
 SHARD_ROW_RANGE = (50_000, 500_000)
@@ -98,7 +99,9 @@ class Shards:
         return self.folder / f"{part}-of-{part_count}"
 
     def append(self, rows: numpy.ndarray, strata: numpy.ndarray) -> None:
-        self.checksum = zlib.crc32(rows.tobytes(), self.checksum)
+        # Checkpoints hold this checksum, so it must not depend on the fields that later releases have added.
+        checked_rows = repack_fields(rows[["features", "label", "rank"]])
+        self.checksum = zlib.crc32(checked_rows.tobytes(), self.checksum)
         parts = self.sampler.assign_parts(strata)
         part_counts = self.sampler.part_counts[strata]
 

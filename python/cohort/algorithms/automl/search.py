@@ -14,12 +14,17 @@ from typing import Any
 import numpy
 
 from . import space
+from .clusters import merge_clusters
 from .target import FOLD_COUNT
 
 # The fold index that means training on all rows.
 ALL_ROWS = -2
 # The fold indices of a candidate's fits on the shards of a large table count down from here.
 FIRST_REFIT = -3
+# The fold of rows that are too close to the validation rows to be trained on, except in a fit on all rows.
+SET_ASIDE = -(2**20)
+# With a split by time, this share of the training rows is for validation.
+LATE_FRACTION = 0.2
 DEFAULT_TRIALS = 200
 PILOT_LEARNING_RATE = 0.1
 LEARNING_RATE_RANGE = (0.02, 0.1)
@@ -99,28 +104,70 @@ class Candidate:
         return numpy.mean([it.test for it in self.saved()], axis=0, dtype=float)
 
 
-def assign_folds(
-    labels: numpy.ndarray, has_classes: bool, method: str, ranks: numpy.ndarray, seed: int
-) -> Any:
-    """Returns each row's validation fold, or -1 for none. `ranks` holds each row's time rank or group index."""
-    rng = numpy.random.default_rng(seed)
+def deal_into_folds(labels: numpy.ndarray, has_classes: bool, rng: numpy.random.Generator) -> Any:
+    order = rng.permutation(len(labels))
+    order = order[labels[order].argsort(kind="stable")] if has_classes else order
     folds = numpy.empty(len(labels), dtype=int)
+    folds[order] = numpy.arange(len(labels)) % FOLD_COUNT
+    return folds
+
+
+def hold_out_new_groups(
+    is_late: numpy.ndarray, groups: numpy.ndarray, rng: numpy.random.Generator
+) -> Any:
+    """Returns one fold of the late rows of some groups, chosen as the flow's `split` step chooses the test."""
+    _, groups = numpy.unique(groups, return_inverse=True)
+    late_rows = numpy.bincount(groups, is_late)
+    early_rows = numpy.bincount(groups, ~is_late)
+    order = rng.permutation(len(late_rows))
+    order = order[(early_rows / (early_rows + late_rows))[order].argsort(kind="stable")]
+
+    held_before = late_rows[order].cumsum() - late_rows[order]
+    train_after = early_rows.sum() - early_rows[order].cumsum()
+    is_needed = held_before < LATE_FRACTION * (held_before + train_after + early_rows[order])
+    is_new = numpy.isin(groups, order[is_needed & (late_rows[order] > 0) & (train_after > 0)])
+    return numpy.where(is_new != is_late, SET_ASIDE, numpy.where(is_late, 0, -1))
+
+
+def assign_folds(
+    labels: numpy.ndarray,
+    has_classes: bool,
+    method: str,
+    ranks: numpy.ndarray,
+    seed: int,
+    copies: numpy.ndarray | None = None,
+    groups: numpy.ndarray | None = None,
+) -> Any:
+    """Returns each row's validation fold, or a negative number for none.
+
+    `ranks` holds each row's time rank or group index. Rows with the same number in `copies` stay together. `groups`
+    matters for a split by time and group.
+    """
+    rng = numpy.random.default_rng(seed)
     if method == "time":
         # Use a single fold of the latest rows, mirroring the test split.
-        cut = min(numpy.quantile(ranks, 0.8, method="lower"), ranks.max() - 1)
-        folds[:] = numpy.where(ranks > cut, 0, -1)
+        cut = min(numpy.quantile(ranks, 1 - LATE_FRACTION, method="lower"), ranks.max() - 1)
+        folds = numpy.where(ranks > cut, 0, -1)
+        if groups is not None:
+            folds = hold_out_new_groups(ranks > cut, groups, rng)
+        if copies is not None:
+            folds[(folds == 0) & numpy.isin(copies, copies[folds == -1])] = SET_ASIDE
     elif method == "group":
-        folds[:] = (rng.permutation(ranks.max() + 2) % FOLD_COUNT)[ranks]
+        ranks = ranks if copies is None else merge_clusters(ranks, copies)
+        folds = (rng.permutation(ranks.max() + 2) % FOLD_COUNT)[ranks]
+    elif copies is not None:
+        _, first_rows, originals = numpy.unique(copies, return_index=True, return_inverse=True)
+        folds = deal_into_folds(labels[first_rows], has_classes, rng)[originals]
     else:
-        order = rng.permutation(len(labels))
-        order = order[labels[order].argsort(kind="stable")] if has_classes else order
-        folds[order] = numpy.arange(len(labels)) % FOLD_COUNT
+        folds = deal_into_folds(labels, has_classes, rng)
 
     # Each fold must train on each class.
     for label in numpy.unique(labels) if has_classes else ():
         class_rows = numpy.flatnonzero(labels == label)
-        if (folds[class_rows] == folds[class_rows[0]]).all():
-            folds[class_rows[0]] = -1
+        class_folds = set(folds[class_rows].tolist()) - {SET_ASIDE}
+        if len(class_folds) < 2 and -1 not in class_folds:
+            first = class_rows[0]
+            folds[first if copies is None else copies == copies[first]] = -1
 
     is_held_out = folds >= 0
     folds[is_held_out] = numpy.unique(folds[is_held_out], return_inverse=True)[1]

@@ -2,6 +2,7 @@
 
 import re
 from dataclasses import dataclass
+from typing import Any
 
 from ...files import InputError, format_count, format_list, format_value
 from ...flows.table import FlowTable
@@ -9,7 +10,7 @@ from ...reading.database import NUMERIC_TYPES
 
 FOLD_COUNT = 8
 MIN_ROWS = 20
-# An integer target with more distinct values is treated as regression, unless the job says otherwise.
+# A target of whole numbers with more distinct values is treated as regression, unless the job says otherwise.
 MAX_INFERRED_CLASSES = 20
 MAX_CLASSES = 1000
 CLASSIFICATION_METRICS = (
@@ -23,6 +24,13 @@ CLASSIFICATION_METRICS = (
 )
 DEFAULT_METRICS = {"binary": "auc", "multiclass": "accuracy", "regression": "r2"}
 ID_NAME_PATTERN = re.compile(r"(?i:(.*[\W_])?(id|uuid|guid|key)|(row[\W_]?)?index)|.*[a-z](Id|ID)")
+TIME_NAME_PATTERN = re.compile(
+    r"(?i)(.*[\W_])?(time|timestamp|ts|t|epoch|date|day|week|month|quarter|year|period)"
+)
+# An id is the explanation if random numbers would have had this many collisions, and the column has none.
+MIN_MISSING_COLLISIONS = 10
+# A sorted column of fewer rows may be spread evenly by chance.
+MIN_SORTED_ID_ROWS = 50
 
 
 @dataclass
@@ -37,10 +45,24 @@ class Target:
         return self.problem != "regression"
 
 
+def whole_number_columns(table: FlowTable, names: list[str] | None = None) -> list[str]:
+    """Returns the columns that hold only whole numbers, whether they are spelled `1`, `1.0` or `1e0`."""
+    columns = {it: table.column(it) for it in names or table.columns}
+    decimals = [name for name, it in columns.items() if it.type == "number"]
+    # Beyond 2^53, every floating-point number is whole.
+    tests = ", ".join(
+        f"bool_and({sql} = floor({sql}) AND abs({sql}) < 2 ^ 53)"
+        for sql in (columns[it].sql for it in decimals)
+    )
+    results = table.db.one(f"SELECT {tests} FROM {table.sql}") if decimals else ()
+    is_whole = dict(zip(decimals, results, strict=True))
+    return [name for name, it in columns.items() if it.type == "integer" or is_whole.get(name)]
+
+
 def is_row_id(table: FlowTable, name: str) -> bool:
-    """Returns whether an integer column looks like a row number or an ID."""
+    """Returns whether a column of whole numbers looks like a row number or an ID."""
     column = table.column(name)
-    if column.type != "integer":
+    if not whole_number_columns(table, [name]):
         return False
 
     sql = column.sql
@@ -53,6 +75,57 @@ def is_row_id(table: FlowTable, name: str) -> bool:
     return bool(
         distinct >= 0.9 * rows if ID_NAME_PATTERN.fullmatch(name) else distinct == rows > span / 1.5
     )
+
+
+def is_id_with_gaps(table: FlowTable, name: str) -> bool:
+    """Returns whether a column looks like the ids of some rows of a larger table."""
+    if TIME_NAME_PATTERN.fullmatch(name) or not whole_number_columns(table, [name]):
+        return False
+
+    sql = table.column(name).sql
+    rows, distinct, lowest, highest, mean, deviation = table.db.one(
+        f"SELECT count({sql}), count(DISTINCT {sql}), min({sql}), max({sql}), avg({sql}), stddev_pop({sql}) "
+        f"FROM {table.sql}"
+    )
+    if distinct < max(MIN_ROWS, table.rows):
+        return False
+
+    span = highest - lowest
+    if rows**2 / (2 * span) >= MIN_MISSING_COLLISIONS:
+        return True
+
+    # A table may be sorted by a quantity too, but a quantity is rarely spread evenly over its range.
+    is_centered = abs(mean - (lowest + highest) / 2) < 0.1 * span
+    is_even = is_centered and abs(deviation / span - 12**-0.5) < 0.04
+    if rows < MIN_SORTED_ID_ROWS or not is_even:
+        return False
+
+    steps = f"SELECT {sql}::DOUBLE - lag({sql}) OVER (ORDER BY place) AS step FROM {table.sql}"
+    return bool(table.db.one(f"SELECT min(step) > 0 FROM ({steps})")[0])
+
+
+def find_positive_class(target: Target, classes: list[Any] | None, text: str) -> int:
+    """Returns the index of the class that the user has named as positive."""
+    if target.problem != "binary" or not classes:
+        found = f"{len(classes)} classes" if classes else "numbers"
+        raise InputError(
+            f"`positive` needs a target with two classes, but {format_value(target.name)} has {found}: remove it"
+        )
+
+    def is_same_value(label: Any) -> bool:
+        if isinstance(label, str):
+            return label.casefold() == text.strip().casefold()
+        try:
+            return bool(label == float(text))
+        except ValueError:
+            return False
+
+    matches = [it for it in classes if it == text] or list(filter(is_same_value, classes))
+    if len(matches) != 1:
+        raise InputError(
+            f"the positive class is {format_value(text)}, expected one of {format_list(classes)}"
+        )
+    return classes.index(matches[0])
 
 
 def infer_target(table: FlowTable, problem: str | None, metric: str | None) -> Target:
@@ -96,10 +169,9 @@ def infer_target(table: FlowTable, problem: str | None, metric: str | None) -> T
 
     is_regression = problem == "regression"
     if not problem and is_numeric:
-        has_few_values = column.type == "integer" and distinct <= min(
-            MAX_INFERRED_CLASSES, rows / 5
-        )
-        is_regression = not (has_few_values or distinct == 2)
+        has_few_values = distinct <= min(MAX_INFERRED_CLASSES, rows / 5)
+        has_few_integers = has_few_values and whole_number_columns(table, [name])
+        is_regression = not (has_few_integers or distinct == 2)
 
     has_too_many_classes = distinct > min(rows / 2, MAX_CLASSES)
     if (not problem and is_row_id(table, name)) if is_regression else has_too_many_classes:

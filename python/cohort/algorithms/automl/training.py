@@ -18,6 +18,7 @@ from ..peers import Peers
 from . import checkpoint, measures, mixing, sampling
 from .ensemble import MEMBERS_DIR, Ensemble, EnsembleMember
 from .features import DenseEncoder
+from .intervals import Predictions
 from .lanes import WORKER_DIED_MESSAGE, Data, WorkerPool
 from .loading import LabeledRows
 from .prepared import PreparedData
@@ -39,6 +40,8 @@ CHECKPOINT_SECONDS = 120
 MAX_PERMUTED_ROWS = 8000
 MAX_PERMUTED_ROWS_PER_COLUMN = 400
 PERMUTATION_BATCH_CELLS = 2_000_000
+# The share of the time limit for `other_splits.py`, if it has something to measure.
+OTHER_SPLITS_TIME_FRACTION = 0.1
 
 
 @dataclass
@@ -48,8 +51,14 @@ class TrainingResult:
     held: Any
     validation: Any
     test: Any
-    # Has the keys `validation`, `test`, `baseline`, `importances`, `positive`, `trials` and `candidates`.
+    # Has the keys `validation`, `test`, `baseline`, `importances`, `trials` and `candidates`.
     report: dict[str, Any]
+
+
+def weighted_median(values: numpy.ndarray, weights: numpy.ndarray | None) -> float:
+    if weights is None or weights.min() == weights.max():
+        return float(numpy.median(values))
+    return float(numpy.quantile(values, 0.5, weights=weights, method="inverted_cdf"))
 
 
 class Training:
@@ -66,19 +75,30 @@ class Training:
             DenseEncoder.fit(rows.train.features, rows.features.sizes), [], rows.classes
         )
 
-        self.class_priors = numpy.bincount(labels) / len(labels) if has_classes else None
+        context = rows.train.context
+        self.class_priors = None
+        if has_classes:
+            class_sizes = numpy.bincount(labels, rows.train.score_weights())
+            self.class_priors = class_sizes / class_sizes.sum()
         if (class_weights := rows.train.weights(numpy.arange(len(rows.classes or ())))) is not None:
             model.prior_corrections = class_weights.tolist()
-            class_sizes = numpy.bincount(labels) * class_weights
-            self.class_priors = class_sizes / class_sizes.sum()
         if not has_classes:
             model.mean, model.deviation = float(labels.mean()), float(labels.std()) or 1.0
             labels = (labels - model.mean) / model.deviation
 
-        folds = assign_folds(labels, has_classes, rows.method, rows.ranks, job.seed)
+        folds = assign_folds(
+            labels,
+            has_classes,
+            rows.method,
+            rows.ranks,
+            job.seed,
+            context.get("copy"),
+            context.get("group"),
+        )
         if folds.max() < 0 or (folds == 0).all():
+            kinds = " or ".join(it for it in ("time", "group") if it in context) or rows.method
             raise InputError(
-                f"the training rows have only one {rows.method}, expected several: split by another column"
+                f"the training rows have only one {kinds}, expected several: split by another column"
             )
 
         classes = len(rows.classes or ())
@@ -99,6 +119,11 @@ class Training:
             model.deviation,
         )
 
+        if "weight" in context:
+            # With a mean of 1, the learners' penalties keep their strength.
+            self.data.weight_scale = float(context["weight"].mean())
+            self.data.weights = context["weight"] / self.data.weight_scale
+
         trials = job.settings["trials"]
         self.limit = job.settings["time"]
         self.search = Search(
@@ -112,9 +137,12 @@ class Training:
         )
 
         # A checkpoint is resumed only if the data and the settings match this fingerprint.
-        self.identity = f"{zlib.crc32(rows.train.features.tobytes())} {zlib.crc32(labels.tobytes())} {zlib.crc32(rows.test.features.tobytes())} {job.seed} {job.settings}"
+        self.identity = f"{zlib.crc32(rows.train.features.tobytes())} {zlib.crc32(labels.tobytes())} {zlib.crc32(rows.test.features.tobytes())} {checkpoint.describe_settings(job)}"
         if rows.shards:
             self.identity += f" {rows.shards.checksum}"
+        for name in ("copy", "weight"):
+            if name in context:
+                self.identity = f"{zlib.crc32(context[name].tobytes())} {self.identity}"
         self.saved = time.monotonic()
         self.failure = ""
         # Number of fits whose worker process died.
@@ -124,25 +152,50 @@ class Training:
     def seconds_left(self) -> float:
         """Returns the seconds left for fitting, after reserving time for the report and for saving the model."""
         elapsed = time.monotonic() - self.started
-        return 0.96 * self.limit - 1 - elapsed if self.limit else math.inf
+        fraction = 0.96 - OTHER_SPLITS_TIME_FRACTION * bool(self.rows.split_candidates)
+        return fraction * self.limit - 1 - elapsed if self.limit else math.inf
 
     def held(self, folds: int) -> Any:
         return numpy.hstack([numpy.flatnonzero(self.data.folds == it) for it in range(folds)])
 
     def measure(self, labels: numpy.ndarray, outputs: numpy.ndarray) -> dict[str, float]:
-        return self.score(self.rows.train, labels, self.model.finished(outputs))
+        """Scores a candidate's outputs for the rows on which candidates are compared."""
+        rows = self.held(self.search.compared)
+        return self.score(self.rows.train, rows, self.model.finished(outputs))
 
     def score(
-        self, split: LabeledRows, labels: numpy.ndarray, predictions: numpy.ndarray
+        self, split: LabeledRows, rows: numpy.ndarray | slice, predictions: numpy.ndarray
     ) -> dict[str, float]:
         """Scores the predictions for some rows of `split`."""
-        weights = split.weights(labels)
-        return measures.measure(self.model, labels, predictions, self.class_priors, weights)
+        return measures.measure(
+            self.model,
+            split.labels[rows],
+            predictions,
+            self.class_priors,
+            split.score_weights(rows),
+            self.rows.positive,
+        )
+
+    def answers(
+        self, split: LabeledRows, rows: numpy.ndarray | slice, predictions: numpy.ndarray
+    ) -> Predictions:
+        """Pairs the predictions for some rows of `split` with what is known about these rows."""
+        return Predictions(
+            labels=split.labels[rows],
+            values=predictions,
+            guesses=self.model.guesses(predictions) if self.rows.classes else None,
+            weights=split.all_weights()[rows],
+            clusters=split.clusters()[rows],
+            positive=self.rows.positive,
+        )
 
     def choose(self, candidates: list[Candidate], folds: int) -> list[tuple[Candidate, float]]:
-        labels = self.data.labels[self.held(folds)]
+        rows = self.held(folds)
         weights = mixing.fit_ensemble_weights(
-            [it.held(folds) for it in candidates], labels, self.metric
+            [it.held(folds) for it in candidates],
+            self.data.labels[rows],
+            self.metric,
+            self.data.weights_of(rows),
         )
         pairs = (it for it in zip(candidates, weights, strict=True) if it[1])
         return sorted(pairs, key=lambda it: -it[1])
@@ -159,7 +212,10 @@ class Training:
         validation_rows = self.held(search.compared)
         outputs = candidate.held(search.compared)
         candidate.loss = mixing.loss_for_metric(
-            metric, self.data.labels[validation_rows], outputs.shape[1]
+            metric,
+            self.data.labels[validation_rows],
+            outputs.shape[1],
+            self.data.weights_of(validation_rows),
         )(outputs)
         candidate.metrics = self.measure(self.rows.train.labels[validation_rows], outputs)
         # Free the models of candidates that are no longer eligible for the ensemble.
@@ -326,7 +382,10 @@ class Training:
     def baseline(self) -> dict[str, Any]:
         labels = self.rows.test.labels
         has_classes = bool(self.rows.classes)
-        constant = numpy.median(self.rows.train.labels) if self.metric == "mae" else self.model.mean
+        train = self.rows.train
+        constant = numpy.average(train.labels, weights=train.score_weights())
+        if self.metric == "mae":
+            constant = weighted_median(train.labels, train.score_weights())
         predictions = (
             numpy.tile(self.class_priors, (len(labels), 1))
             if has_classes
@@ -344,7 +403,12 @@ class Training:
         return {
             "name": name,
             "test": measures.measure(
-                empty_model, labels, predictions, self.class_priors, self.rows.test.weights(labels)
+                empty_model,
+                labels,
+                predictions,
+                self.class_priors,
+                self.rows.test.score_weights(),
+                self.rows.positive,
             ),
         }
 
@@ -421,23 +485,20 @@ class Training:
                 validation_labels,
                 validation,
                 self.class_priors,
-                rows.train.weights(validation_labels),
+                rows.train.score_weights(validation_rows),
+                rows.positive,
             )
 
         model.save(job.model, rows.features)
-        (job.checkpoints / checkpoint.CHECKPOINT_FILE).unlink(missing_ok=True)
 
         weights = {it.name: it.weight for it in model.members}
         ranked = self.search.ranked_candidates()
         sign = 1 if self.metric in measures.MINIMIZED_METRICS else -1
         report = {
-            "validation": self.score(rows.train, validation_labels, validation),
-            "test": self.score(rows.test, rows.test.labels, test),
+            "validation": self.score(rows.train, validation_rows, validation),
+            "test": self.score(rows.test, slice(None), test),
             "baseline": self.baseline(),
             "importances": self.importances(),
-            "positive": rows.classes[measures.positive_class(self.class_priors)]
-            if rows.target.problem == "binary" and rows.classes
-            else None,
             "trials": len(ranked),
             "candidates": [
                 {
