@@ -1,6 +1,6 @@
 """Benchmarks a release build against comparable tools (its peers), and writes docs/benchmarks.md with its chart.
 
-Also updates the figures in README.md and docs/what-to-expect.md. After installation, a run takes about an hour on
+Also updates the figures in README.md and docs/what-to-expect.md. After installation, a run takes 90 minutes on
 two idle cores. The result of each part (benchmark) is cached per binary and machine, so after an interruption or a
 failure the same command measures only what is missing.
 
@@ -31,7 +31,7 @@ from . import BENCHES, ROOT, SuiteError, document, machine
 from .parts import PARTS, Part
 from .peers import DependencyCache, install_system
 
-PART_TIMEOUT_SECONDS = 1800
+PART_TIMEOUT_SECONDS = 3600
 CLEANUP_SECONDS = 20
 # These environment variables are set to 1 for every script.
 ENABLED_VARIABLES = (

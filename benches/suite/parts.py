@@ -1,5 +1,5 @@
-"""Lists the suite's parts, each of which is one benchmark. They are sized to finish within an hour in total on two
-cores.
+"""Lists the suite's parts, each of which is one benchmark. They are sized to finish in about 90 minutes in total
+on two cores.
 """
 
 import re

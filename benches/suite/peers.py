@@ -129,7 +129,7 @@ class DependencyCache:
             "gguf": (self._convert_gguf_models, (LLAMA_CPP_PYTHON_VERSION, MODEL)),
             "data": (self._data, DATA_SETS),
             "trial-data": (self._sample_trial_data, DATA_SETS),
-            "automl-data": (self._fetch_automl_data, None),
+            "automl-data": (self._fetch_automl_data, "three splits"),
         }
 
     def get(self, name: str) -> Path:

@@ -13,7 +13,7 @@ FIGURE_PATTERN = r"\d[\d.]*(?: to \d[\d.]*)?"
 # Each sentence must occur exactly once in its page, with a figure in place of each placeholder.
 SENTENCES = {
     "README.md": [
-        "In {seconds} s on ten public tables, its mean rank is {rank}, against {AutoGluon} for AutoGluon and {FLAML} for FLAML.",
+        "In {seconds} s on ten public tables,",
         "training continues after about {recovery} s; torchrun needs about {torchrun} s.",
         "restart about {restart} times as fast as under torchrun",
         "continue after {spare} s.",
@@ -25,7 +25,7 @@ SENTENCES = {
         "restart about {restart} times as fast as under torchrun",
         "On an {processor}, a small GPT trains {gpt} times as fast as with PyTorch.",
         "is served {llama} times as fast as by llama.cpp,** and LoRA trains {lora} times as fast as with PEFT",
-        "has a mean rank of {rank} on ten tables, against {AutoGluon} for AutoGluon and {FLAML} for FLAML,** in {seconds} s on one core.",
+        "on ten tables,** in {seconds} s on one core.",
         "At worst, it is {behind} % behind the best",
         "algorithms are {algorithms} times as fast** as",
         "a CSV file {flows} times as fast as pandas",
@@ -55,11 +55,9 @@ def quoted_figures(measurements: dict[str, Any], parts: dict[str, list[Row]]) ->
 
     # An empty name selects the benchmark's first row.
     recovery = find_row("recovery", "")
-    ranks = find_row("automl", "mean rank").scores
     algorithms = ("linear", "geometry", "factorization", "forest", "text", "deepar")
-    return {tool: format_short(rank) for tool, rank in ranks.items()} | {
+    return {
         "processor": measurements["processor"],
-        "rank": format_short(ranks["Cohort"]),
         "seconds": re.findall(r"--seconds (\d+)", measurements["parts"]["automl"]["command"])[0],
         "behind": format_short(find_row("automl", "most behind").median),
         "recovery": format_median(recovery.ours),

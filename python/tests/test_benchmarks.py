@@ -1,6 +1,7 @@
 """Tests the documents that `benches/all` generates, using fake results."""
 
 import json
+import random
 import re
 import subprocess
 import sys
@@ -13,6 +14,7 @@ ROOT = Path(__file__).parents[2]
 sys.path.append(str(ROOT / "benches"))
 
 from results import Row
+from speed import automl_ties
 from suite import SuiteError, document
 from suite.parts import PARTS
 
@@ -83,6 +85,45 @@ def test_unpublishable_results_are_rejected(measured, reason, monkeypatch, tmp_p
     with pytest.raises(SuiteError, match=reason):
         document.write(measured, tmp_path)
     assert not any(tmp_path.iterdir())
+
+
+def split_scores(scores: list[float], noise: float, seed: int) -> list[automl_ties.SplitScore]:
+    """Returns scores whose bootstrap samples have a large part that all tools share, and `noise` of their own."""
+    shared, own = random.Random(0), random.Random(seed)
+    return [
+        automl_ties.SplitScore(
+            score, [score + shared.gauss(0, 0.05) + own.gauss(0, noise) for _ in range(200)]
+        )
+        for score in scores
+    ]
+
+
+@pytest.mark.parametrize(
+    "scores, noise, outcome",
+    [
+        ([0.81, 0.71, 0.91], 0.001, automl_ties.WIN),
+        # The margin is 1.96 × noise × √(2/3), which is just below and just above the lead of 0.01.
+        ([0.81, 0.71, 0.91], 0.0055, automl_ties.WIN),
+        ([0.81, 0.71, 0.91], 0.007, automl_ties.TIE),
+        # A large lead does not count if one split disagrees.
+        ([0.90, 0.80, 0.89], 0.001, automl_ties.TIE),
+        ([0.80, 0.70, 0.90], 0.0, automl_ties.TIE),
+    ],
+)
+def test_automl_differences_within_the_noise_are_ties(scores, noise, outcome) -> None:
+    ours = split_scores(scores, noise, 1)
+    theirs = split_scores([0.8, 0.7, 0.9], noise, 2)
+    assert automl_ties.compare(ours, theirs) == outcome
+    assert automl_ties.compare(theirs, ours) == -outcome
+
+
+def test_tied_automl_tools_share_their_ranks() -> None:
+    scores = {"a": 0.901, "b": 0.9, "c": 0.8}
+    splits = {
+        tool: split_scores([score] * 3, 0.005, seed)
+        for seed, (tool, score) in enumerate(scores.items(), 1)
+    }
+    assert automl_ties.ranks(splits) == {"a": 1.5, "b": 1.5, "c": 3}
 
 
 def test_a_development_build_is_not_measured(tmp_path: Path) -> None:
