@@ -24,8 +24,6 @@ MIN_EFFECTIVE_SERIES = 8
 # Even a short validation period has many overlapping forecasts. With fewer degrees of freedom, simulated intervals
 # were twice as wide as necessary.
 MIN_DEGREES_OF_FREEDOM = 3
-# Keeps the bounds finite if the data says next to nothing.
-MAX_LOG_MARGIN = 20
 
 
 @dataclass
@@ -161,9 +159,9 @@ def own_noise(test: Ratio, backtest: Backtest, scale: float = 1.0) -> list[Varia
     return [between_series(test)]
 
 
-def score_margin(test: Ratio, validation: Ratio, horizon: int, scale: float = 1.0) -> float:
+def score_noise(test: Ratio, validation: Ratio, horizon: int, scale: float = 1.0) -> list[Variance]:
     backtest = Backtest(validation, horizon)
-    return margin_of([*own_noise(test, backtest, scale), backtest.shared_by_series().scaled(scale)])
+    return [*own_noise(test, backtest, scale), backtest.shared_by_series().scaled(scale)]
 
 
 def comparison_margin(test: Ratio, validation: Ratio, horizon: int) -> float:
@@ -181,12 +179,15 @@ def error_interval(test: Ratio, validation: Ratio, horizon: int) -> list[float]:
         return [0.0, margin_of(Backtest(validation, horizon).within_series())]
 
     scale = test.value / validation.value if validation.value else 0.0
-    relative_margin = score_margin(test, validation, horizon, scale) / test.value
-    factor = math.exp(min(relative_margin, MAX_LOG_MARGIN))
+    noise = [it.scaled(1 / test.value) for it in score_noise(test, validation, horizon, scale)]
+    # Convert the relative variance to the variance of the logarithm, as for a log-normal distribution.
+    variance = sum(it.value for it in noise)
+    to_logarithm = math.sqrt(math.log1p(variance) / variance) if variance else 0.0
+    factor = math.exp(margin_of(noise) * to_logarithm)
     return [test.value / factor, test.value * factor]
 
 
 def fraction_interval(test: Ratio, validation: Ratio, horizon: int) -> list[float]:
     # The margin is at least that of the "rule of three", even if all rows agree.
-    margin = max(score_margin(test, validation, horizon), 3 / len(test.numerators))
+    margin = max(margin_of(score_noise(test, validation, horizon)), 3 / len(test.numerators))
     return [max(0.0, test.value - margin), min(1.0, test.value + margin)]
