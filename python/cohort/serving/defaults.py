@@ -17,8 +17,9 @@ from typing import Any
 
 from ..algorithms import ALGORITHM_FILE
 from . import boosters, estimators, forests, formats, graphs, models, pipelines, tables
-from .formats import CSV, JSON, LIBSVM, NPY, EncodedResponse, RequestError
+from .formats import CSV, JSON, LIBSVM, EncodedResponse, RequestError
 from .script import Unusable, format_paths, list_files
+from .tfs import server as tfs
 
 
 class DefaultHandlers:
@@ -167,16 +168,11 @@ class PyTorchHandlers(Image):
 class TensorFlow(Image):
     def encode(self, prediction: Any, accept: str, model: object) -> EncodedResponse:
         """Formats the response like TensorFlow Serving."""
-        if (
-            not isinstance(model, graphs.Graph)
-            or formats.negotiate(accept, (JSON, CSV, NPY)) != JSON
-        ):
+        if not isinstance(model, graphs.Graph):
             return super().encode(prediction, accept, model)
 
-        if isinstance(prediction, dict):
-            rows = zip(*prediction.values())
-            prediction = [dict(zip(prediction, row)) for row in rows]
-        return formats.write_json({"predictions": prediction}), JSON
+        outputs = prediction if isinstance(prediction, dict) else {"": prediction}
+        return tfs.encode(outputs, accept, is_columnar=False)
 
 
 class HuggingFaceHandlers(Image):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import mmap
 import os
 from pathlib import Path
@@ -11,6 +12,7 @@ from .formats import RequestError
 from .script import Unusable
 
 SAVED_MODEL = "saved_model.pb"
+DEFAULT_SIGNATURE = "serving_default"
 SUFFIXES = (".onnx", ".keras", ".h5")
 # All other types have the same name in NumPy.
 NUMPY_DTYPES = {"float": "float32", "double": "float64", "string": "object"}
@@ -60,6 +62,9 @@ def supports_batching(model: object) -> bool:
 class Graph:
     """A model whose input and output are each either one array or a dict of named arrays."""
 
+    # Whether the default signature exists, and takes and returns only numbers.
+    is_numeric = True
+
     def __init__(self, inputs: dict[str, tuple[str, list[int | None] | None]]) -> None:
         """Takes the dtype and shape of each input. `None` means any size or any shape."""
         self.inputs = inputs
@@ -68,7 +73,15 @@ class Graph:
     def run(self, arrays: dict[str, Any]) -> dict[str, Any]:
         raise NotImplementedError
 
+    def signature(self, name: str) -> Graph:
+        """Returns the graph that a request's `signature_name` selects. An empty name selects the default."""
+        if name not in ("", DEFAULT_SIGNATURE):
+            raise unknown_signature(name, [DEFAULT_SIGNATURE])
+        return self
+
     def predict(self, data: Any) -> Any:
+        # This fails if there is no default signature.
+        self.signature("")
         outputs = self.run({name: self.fit(name, it) for name, it in self.named(data).items()})
         return outputs if len(outputs) > 1 else next(iter(outputs.values()))
 
@@ -91,7 +104,8 @@ class Graph:
 
         dtype, shape = self.inputs[name]
         try:
-            original = numpy.asarray(data)
+            # NumPy's own string types would drop the trailing zeros of binary data.
+            original = numpy.asarray(data, dtype=object if dtype == "object" else None)
             array = original.astype(dtype)
             if array.dtype.kind in "biu" and not numpy.array_equal(array, original):
                 raise ValueError("found values that this type cannot represent")
@@ -114,6 +128,14 @@ class Graph:
             expected = ", ".join(str(size or "any") for size in shape)
             raise RequestError(400, f"`{name}` has the shape {array.shape}, expected ({expected})")
         return array
+
+
+def unknown_signature(name: str, known_names: list[str]) -> RequestError:
+    known = ", ".join(sorted(known_names))
+    message = (
+        f'Serving signature name: "{name:.80}" not found in signature def; the model has {known}'
+    )
+    return RequestError(400, message)
 
 
 def shape_matches(actual_shape: tuple[int, ...], shape: list[int | None]) -> bool:
@@ -149,32 +171,116 @@ class Onnx(Graph):
         return dict(zip(self.outputs, self.session.run(None, arrays)))
 
 
+class SessionFunction:
+    """Runs a signature in a session, as TensorFlow Serving does, behind the interface of a ConcreteFunction."""
+
+    def __init__(self, session: Any, signature: Any) -> None:
+        import tensorflow
+        from tensorflow.core.protobuf.config_pb2 import CallableOptions
+
+        def specs(tensors: Any) -> dict[str, Any]:
+            # The types come from the graph, because a signature written by hand may have wrong ones.
+            return {
+                name: tensorflow.TensorSpec(
+                    tensorflow.TensorShape(it.tensor_shape),
+                    session.graph.get_tensor_by_name(it.name).dtype,
+                )
+                for name, it in tensors.items()
+            }
+
+        self._constant = tensorflow.constant
+        self.structured_input_signature = ((), specs(signature.inputs))
+        self.structured_outputs = specs(signature.outputs)
+
+        options = CallableOptions(
+            feed=[signature.inputs[name].name for name in self.structured_input_signature[1]],
+            fetch=[signature.outputs[name].name for name in self.structured_outputs],
+        )
+        # `Session.run` would also enforce inferred shapes, which TensorFlow Serving does not.
+        self._run = session._make_callable_from_options(options)
+
+    @staticmethod
+    def load_all(folder: Path) -> dict[str, SessionFunction]:
+        import tensorflow
+
+        with tensorflow.Graph().as_default():
+            session = tensorflow.compat.v1.Session()
+            graph = tensorflow.compat.v1.saved_model.load(session, ["serve"], str(folder))
+
+        # Names such as `__saved_model_init_op` are internal.
+        signatures = [it for it in graph.signature_def.items() if not it[0].startswith("__")]
+        return {name: SessionFunction(session, signature) for name, signature in signatures}
+
+    def __call__(self, **tensors: Any) -> dict[str, Any]:
+        arrays = self._run(*(tensors[name].numpy() for name in self.structured_input_signature[1]))
+        return dict(zip(self.structured_outputs, map(self._constant, arrays), strict=True))
+
+
 class SavedModel(Graph):
+    """One signature of a SavedModel."""
+
     def __init__(self, folder: Path) -> None:
         import tensorflow
 
-        # Keep a reference to the loaded model, which owns the variables.
-        self._loaded = tensorflow.saved_model.load(str(folder))
-        signatures = dict(self._loaded.signatures)
-        if "serving_default" not in signatures and len(signatures) != 1:
-            signature_names = ", ".join(signatures) or "none"
-            raise Unusable(f"expected the signature serving_default, found {signature_names}")
+        try:
+            # Keep a reference to the loaded model, which owns the variables.
+            self._loaded = tensorflow.saved_model.load(str(folder))
+            signatures = dict(self._loaded.signatures)
+        except ValueError:
+            # TensorFlow 2 cannot convert every graph of TensorFlow 1 to functions.
+            signatures = SessionFunction.load_all(folder)
 
-        self.function = signatures.get("serving_default") or next(iter(signatures.values()))
+        self._signatures = signatures
+        if not signatures:
+            raise Unusable(f"expected the signature {DEFAULT_SIGNATURE}, found none")
+        if len(signatures) == 1:
+            signatures[DEFAULT_SIGNATURE] = next(iter(signatures.values()))
+
         self.constant = tensorflow.constant
-        inputs = self.function.structured_input_signature[1].items()
+        self._input_error = tensorflow.errors.InvalidArgumentError
+        if DEFAULT_SIGNATURE in signatures:
+            self.use(signatures[DEFAULT_SIGNATURE])
+        else:
+            super().__init__({})
+            self.is_numeric = self.is_batching = False
+
+    def use(self, function: Any) -> None:
+        self.function = function
+        specs = function.structured_input_signature[1]
         super().__init__(
             {
                 name: (
-                    NUMPY_DTYPES.get(it.dtype.name, it.dtype.name),
-                    it.shape.rank and list(it.shape),
+                    NUMPY_DTYPES.get(spec.dtype.name, spec.dtype.name),
+                    # In early versions of TensorFlow, an empty shape meant any shape.
+                    list(spec.shape) if spec.shape.rank else None,
                 )
-                for name, it in inputs
+                for name, spec in specs.items()
             }
         )
+        tensors = [*specs.values(), *function.structured_outputs.values()]
+        self.is_numeric = all(tensor.dtype.name != "string" for tensor in tensors)
+
+    def signature(self, name: str) -> Graph:
+        name = name or DEFAULT_SIGNATURE
+        if name not in self._signatures:
+            raise unknown_signature(name, list(self._signatures))
+        if name == DEFAULT_SIGNATURE:
+            return self
+
+        selected = copy.copy(self)
+        selected.use(self._signatures[name])
+        return selected
 
     def run(self, arrays: dict[str, Any]) -> dict[str, Any]:
-        outputs = self.function(**{name: self.constant(it) for name, it in arrays.items()})
+        try:
+            tensors = {name: self.constant(it) for name, it in arrays.items()}
+        except ValueError as error:
+            raise RequestError(400, f"the inputs do not fit their types: {error}") from None
+
+        try:
+            outputs = self.function(**tensors)
+        except self._input_error as error:
+            raise RequestError(400, error.message) from None
         return {name: outputs[name].numpy() for name in sorted(outputs)}
 
 

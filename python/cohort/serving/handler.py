@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import functools
 import itertools
 import os
 import sys
@@ -13,9 +14,11 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
-from . import defaults, graphs, optimized, pipelines, script, tables
+from . import defaults, graphs, models, optimized, pipelines, script, tables
 from .formats import CSV, JSON, EncodedResponse, RequestError, plain, write_json
 from .hub.forms import OPENAI_EMBEDDINGS_TYPE, HubHandlers
+from .tfs.repository import ModelFolders, ModelRepository, find_versions
+from .tfs.server import TensorFlowServing
 
 CUSTOM_ATTRIBUTES_HEADER = "X-Amzn-SageMaker-Custom-Attributes"
 # The maximum number of requests per batch, unless the deployment overrides it.
@@ -40,7 +43,11 @@ class Handler:
         os.chdir(folder)
         if path:
             print(f"cluster: using the script {path}", file=sys.stderr)
-        module = path and script.run(root / path, folder)
+        files = [] if is_hub_model else script.list_files(folder)
+        is_tensorflow_image = image.startswith("tensorflow-")
+        is_tensorflow = is_tensorflow_image or any(it.name == graphs.SAVED_MODEL for it in files)
+        module = script.run(root / path, folder, is_tensorflow) if path else None
+        tfs_module = module if is_tensorflow and script.has_tfs_functions(module) else None
 
         # Skip the first entry, model_fn, which does not handle requests.
         has_custom_functions = any(hasattr(module, name) for name in script.HANDLER_FUNCTIONS[1:])
@@ -66,7 +73,16 @@ class Handler:
         predict = script_function("predict_fn", 2)
         if context and (pre_model_hook := script_function("pre_model_fn", 1)):
             pre_model_hook(str(folder))
-        self.model = model = load(str(folder)) if load else default_handlers.load(folder)
+
+        # AWS's TensorFlow image loads only SavedModels, whatever else the archive has.
+        prefers_saved_model = bool(tfs_module) or (is_tensorflow_image and not has_custom_functions)
+        versions = {} if load else find_saved_models(folder, files, prefers_saved_model)
+        repository = ModelRepository(folder, versions) if versions else None
+        if repository:
+            model = repository.default_model
+        else:
+            model = load(str(folder)) if load else default_handlers.load(folder)
+        self.model = model
 
         self.passes_bytearray = default_handlers.is_torchserve
         # A model may have stored the context from model_fn. A Flask Response also passes its status through the
@@ -100,6 +116,23 @@ class Handler:
             else 1
         )
         self.remaining_checks = BATCH_CHECK_COUNT if declared_batch_size is None else 0
+
+        self.tfs = None
+        # Whether TensorFlow Serving's requests can be passed to the model as they are.
+        self.has_plain_graph = isinstance(model, graphs.Graph) and not has_custom_functions
+        if is_tensorflow_image or isinstance(model, graphs.SavedModel):
+            encode_bare = functools.partial(default_handlers.encode, model=model)
+            self.tfs = TensorFlowServing(
+                repository or ModelRepository(folder, {}, model),
+                tfs_module,
+                None if is_tensorflow_image else encode_bare,
+            )
+        if tfs_module:
+            if not (self.tfs and self.has_plain_graph):
+                raise script.Unusable(
+                    f"the functions of {path} need a SavedModel, found a {type(model).__name__}"
+                )
+            self.batch = 1
 
         self.default_handlers = default_handlers
         self.layout = None
@@ -137,6 +170,22 @@ class Handler:
             if not metadata["content_type"]:
                 metadata["content_type"] = self.default_handlers.content_type
 
+        if not (self.tfs and self.has_plain_graph):
+            return self.answer_with_functions(requests)
+
+        is_for_tfs = [self.tfs.handles(*request) for request in requests]
+        others = [
+            request for request, is_tfs in zip(requests, is_for_tfs, strict=True) if not is_tfs
+        ]
+        other_responses = iter(self.answer_with_functions(others))
+        return [
+            self.guard(self.run_tfs, *request) if is_tfs else next(other_responses)
+            for request, is_tfs in zip(requests, is_for_tfs, strict=True)
+        ]
+
+    def answer_with_functions(
+        self, requests: list[tuple[RequestMetadata, bytes]]
+    ) -> list[tuple[int, Any]]:
         call_guarded = self.guard
         if self.transform:
             return [call_guarded(self.run_transform, *request) for request in requests]
@@ -197,12 +246,20 @@ class Handler:
             return int(status), (write_json({"error": fields}), JSON)
         return int(status), (text, "text/plain")
 
+    def run_tfs(self, metadata: RequestMetadata, body: bytes) -> EncodedResponse:
+        assert self.tfs
+        return self.normalize_response(self.tfs.answer(metadata, body), metadata)
+
     def run_transform(self, metadata: RequestMetadata, body: bytes) -> EncodedResponse:
+        if self.tfs:
+            self.tfs.check_applicable(metadata, body, has_own_decoder=True)
         content = self.content(metadata, body)
         result = self.transform(self.model, content, metadata["content_type"], metadata["accept"])
         return self.normalize_response(result, metadata)
 
     def read(self, metadata: RequestMetadata, body: bytes) -> Any:
+        if self.tfs and not self.has_plain_graph:
+            self.tfs.check_applicable(metadata, body, has_own_decoder=bool(self.decode))
         if self.decode:
             return self.decode(self.content(metadata, body), metadata["content_type"])
         try:
@@ -305,6 +362,17 @@ class Handler:
         if not self.is_joining:
             text = "the model predicts differently in a batch, so requests are no longer batched"
             print(f"cluster: {text}", file=sys.stderr)
+
+
+def find_saved_models(folder: Path, files: list[Path], is_preferred: bool) -> ModelFolders:
+    """Returns the numbered SavedModels to serve. Unless they are preferred, another model file comes first."""
+    if not any(path.name == graphs.SAVED_MODEL for path in files):
+        return {}
+
+    candidates = models.find_model_files(folder, files)
+    if is_preferred or (all(map(graphs.is_graph, candidates)) and pipelines.find(files) is None):
+        return find_versions(files if is_preferred else candidates)
+    return {}
 
 
 def is_close(first: Any, second: Any) -> bool:

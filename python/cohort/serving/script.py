@@ -16,8 +16,9 @@ from typing import Any
 
 DEFAULT_SCRIPT = "inference.py"
 HANDLER_FUNCTIONS = ("model_fn", "input_fn", "predict_fn", "output_fn", "transform_fn")
-# The entry points of TensorFlow Serving and TorchServe scripts.
-UNSUPPORTED_HANDLERS = ("input_handler", "output_handler", "handler", "handle")
+# The functions of AWS's TensorFlow image.
+TFS_FUNCTIONS = ("input_handler", "output_handler", "handler")
+TORCHSERVE_FUNCTION = "handle"
 HANDLER_NAMES_REGEX = "|".join((*HANDLER_FUNCTIONS, "input_handler", "output_handler"))
 HANDLER_DEFINITION = re.compile(
     rf"^(?:def |from \S+ import .*\b)?(?:{HANDLER_NAMES_REGEX})\b".encode(), re.MULTILINE
@@ -140,26 +141,46 @@ def disable_bytecode_cache() -> None:
     SourceFileLoader.path_stats = path_stats  # type: ignore[method-assign, assignment]
 
 
-def run(script: Path, folder: Path) -> ModuleType:
+def run(script: Path, folder: Path, is_tensorflow: bool = False) -> ModuleType:
     """Imports the script of the model in `folder`."""
     if sys.pycache_prefix:
         disable_bytecode_cache()
 
     module_path = script.parent if script.name == "__init__.py" else script.with_suffix("")
     sys.path[:0] = map(str, dict.fromkeys((module_path.parent, folder / "code", folder)))
+    if is_tensorflow:
+        # The SDK puts the `dependencies` of a TensorFlowModel here.
+        sys.path.insert(0, str(folder / "code" / "lib"))
+
     spec = importlib.util.spec_from_file_location(module_path.name, script)
     assert spec and spec.loader, "the name ends with .py"
     module = sys.modules[module_path.name] = importlib.util.module_from_spec(spec)
     spec.loader.exec_module(module)
 
-    if not any(hasattr(module, name) for name in HANDLER_FUNCTIONS):
+    other_functions = [
+        name
+        for name in (*TFS_FUNCTIONS, TORCHSERVE_FUNCTION)
+        if inspect.isfunction(getattr(module, name, None))
+    ]
+    if any(hasattr(module, name) for name in HANDLER_FUNCTIONS):
+        if unused := [name for name in other_functions if name.endswith("_handler")]:
+            message = (
+                f"{script.name} has functions such as model_fn, so its {unused[0]} is not called"
+            )
+            print(f"cluster: {message}", file=sys.stderr)
+    elif not (is_tensorflow and has_tfs_functions(module)):
         message = f"{script.name} has none of the functions {', '.join(HANDLER_FUNCTIONS)}"
-        if unsupported := [
-            name for name in UNSUPPORTED_HANDLERS if inspect.isfunction(getattr(module, name, None))
-        ]:
-            raise Unusable(f"{message}; its function {unsupported[0]} is for another server")
+        if other_functions:
+            raise Unusable(f"{message}; its function {other_functions[0]} is for another server")
         print(f"cluster: {message}", file=sys.stderr)
     return module
+
+
+def has_tfs_functions(module: ModuleType | None) -> bool:
+    """Returns whether a script is written for AWS's TensorFlow image, and not for its other images."""
+    if any(hasattr(module, name) for name in HANDLER_FUNCTIONS):
+        return False
+    return any(callable(getattr(module, name, None)) for name in TFS_FUNCTIONS)
 
 
 def bind_context(
