@@ -64,6 +64,11 @@ def test_copies_are_found_beside_a_serial_number_that_is_kept(run):
     assert_rows_stay_together(data, slice(1, None))
 
 
+def test_copies_are_found_beside_the_name_of_their_export(run):
+    data = run(with_ids(random_rows(100) * 2, "export,a,b,c,y", lambda index: "AB"[index // 100]))
+    assert_rows_stay_together(data, slice(1, None))
+
+
 def test_copies_with_another_target_stay_together(run):
     rows = [row[:3] for row in random_rows(100)] * 2
     assert_rows_stay_together(

@@ -28,6 +28,8 @@ MAX_LEVELS = 20
 MAX_CONFLICTING_COPIES = 3
 # It takes this many distinct rows to believe that a common factor of their counts is no accident.
 MIN_MULTIPLIED_ROWS = 12
+# Rows that agree in the target and in this many decimal columns can be copies, whatever their other columns say.
+MIN_MEASUREMENTS = 3
 
 
 @dataclass
@@ -177,24 +179,27 @@ def find_copies(
     table: FlowTable,
     features: Mapping[str, Column],
     has_classes: bool,
-    serial_names: Collection[str] = (),
+    serial_names: Collection[str] | None,
 ) -> Copies | None:
     """Looks for copies among the table's rows.
 
-    `serial_names` are the source columns in which a copy may have a value of its own, such as the time of an import.
+    A copy may differ in how it was recorded: in the source columns `serial_names`, such as the time of an import, or in
+    anything but its measurements. If `serial_names` is None, all features of a copy must be equal.
     """
     label_sql = table.column(table.target or "").sql
     columns = list(features.values())
-    content = [it for it in columns if it.origins.isdisjoint(serial_names)]
 
-    copies = None
-    if 0 < len(content) < len(columns):
-        copies = find_equal_features(table, content, label_sql, allows_conflicts=False)
-    return (
-        copies
-        or find_equal_features(table, columns, label_sql, allows_conflicts=True)
-        or find_among_equal_rows(table, columns, label_sql, has_classes)
-    )
+    if serial_names is not None:
+        content = [it for it in columns if it.origins.isdisjoint(serial_names)]
+        measurements = [it for it in content if it.type == "number"]
+        subsets = [measurements] if MIN_MEASUREMENTS <= len(measurements) < len(content) else []
+        subsets += [content] if 0 < len(content) < len(columns) else []
+        for subset in subsets:
+            if copies := find_equal_features(table, subset, label_sql, allows_conflicts=False):
+                return copies
+
+    copies = find_equal_features(table, columns, label_sql, allows_conflicts=True)
+    return copies or find_among_equal_rows(table, columns, label_sql, has_classes)
 
 
 def are_rows_distinctive(features: numpy.ndarray, is_text: Sequence[bool]) -> bool:

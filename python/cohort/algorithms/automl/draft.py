@@ -27,6 +27,8 @@ SMALL_TABLE_LEAK_SCORE = 0.98
 # Pairwise differences are computed for at most this many date columns.
 MAX_PAIRED_DATE_COLUMNS = 4
 MAX_WORD_FEATURES = 300
+# DuckDB slows to a crawl with hundreds of distinct counts in one query.
+MAX_AGGREGATES_PER_QUERY = 32
 DATE_PARTS = ["year", "month", "day", "weekday", "day_of_year"]
 
 
@@ -120,12 +122,14 @@ class FlowDrafter:
 
     def aggregate_sample(self, sql: Callable[[str], str], names: Sequence[str]) -> dict[str, Any]:
         """Evaluates an SQL aggregate for each named column over the table's first rows."""
-        values = ", ".join(sql(self.table.columns[it].sql) for it in names)
         # `place` is a row's position in the table.
         rows = f"(FROM {self.table.sql} ORDER BY place LIMIT {SAMPLE_ROWS})"
-        return dict(
-            zip(names, names and self.table.db.one(f"SELECT {values} FROM {rows}"), strict=True)
-        )
+        results = list[Any]()
+        for start in range(0, len(names), MAX_AGGREGATES_PER_QUERY):
+            batch = names[start : start + MAX_AGGREGATES_PER_QUERY]
+            values = ", ".join(sql(self.table.columns[it].sql) for it in batch)
+            results += self.table.db.one(f"SELECT {values} FROM {rows}")
+        return dict(zip(names, results, strict=True))
 
     def clean_rows(self) -> None:
         table, target = self.table, self.table.target or ""

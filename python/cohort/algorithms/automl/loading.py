@@ -24,6 +24,9 @@ from .sampling import Shards, StratifiedSampler
 from .split_columns import SplitColumns
 from .target import Target
 
+# Fewer copies get only a note.
+MIN_WARNED_COPY_FRACTION = 0.02
+
 
 @dataclass
 class LabeledRows:
@@ -114,6 +117,7 @@ class TableLoader:
         self.columns = {name: it for name, it in table.columns.items() if name != target.name}
 
         self.warnings: list[Settings] = []
+        self.notes: list[str] = []
         # The test rows that are copies of training rows, and are in neither part.
         self.left_out_rows = 0
 
@@ -159,8 +163,9 @@ class TableLoader:
             f"SELECT sum(size), sum(test_size), sum(if({is_divided}, test_size, 0)) FROM {originals}"
         )
 
+        copy_count = row_count - original_count
         message = (
-            f"{row_count - original_count:,} of the {row_count:,} rows are copies of others, apart from ids: "
+            f"apart from ids, the table repeats itself in {format_count(copy_count, 'row')} of {row_count:,}: "
             "copies stay on one side of each split"
         )
         has_leak = leaked_count and not has_test
@@ -181,7 +186,10 @@ class TableLoader:
             self.left_out_rows = int(leaked_count)
             message += f", so the test loses {format_count(leaked_count, 'row')}"
 
-        self.warnings.append({"column": "", "kind": "duplicates", "message": message})
+        if copy_count >= MIN_WARNED_COPY_FRACTION * row_count:
+            self.warnings.append({"column": "", "kind": "duplicates", "message": message})
+        else:
+            self.notes.append(message)
         return rows
 
     def load(self, split_method: str, scratch: Path, max_shards: int) -> LoadedTable:

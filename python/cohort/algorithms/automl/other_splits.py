@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 import time
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -110,10 +111,16 @@ class SplitProbe:
         )
         return numpy.sort(order.argsort(kind="stable")[:max_rows])
 
-    def cross_validate(self, rows: numpy.ndarray, clusters: numpy.ndarray, late: Any) -> Any:
-        """Returns out-of-fold outputs, or NaN where there is none. No model trains on the `late` rows."""
+    def cross_validate(
+        self, rows: numpy.ndarray, clusters: numpy.ndarray, late: Any, hidden: Sequence[int] = ()
+    ) -> Any:
+        """Returns out-of-fold outputs, or NaN where there is none.
+
+        No model trains on the `late` rows, or sees the `hidden` features.
+        """
         data = self.training.data
         features = data.features[rows]
+        features[:, list(hidden)] = 0
         labels = data.labels[rows]
         weights = data.weights_of(rows)
         parts = assign_parts(clusters, labels, self.seed)
@@ -159,7 +166,9 @@ class SplitProbe:
         other_late = usual_late if is_group else is_late(values[rows])
 
         usual = self.cross_validate(rows, usual_clusters[rows], usual_late)
-        other = self.cross_validate(rows, other_clusters[rows], other_late)
+        # A split by group also removes its column from the features.
+        hidden = self.training.rows.origins.get(candidate.name, []) if is_group else []
+        other = self.cross_validate(rows, other_clusters[rows], other_late, hidden)
         is_scored = ~numpy.isnan(usual[:, 0] + other[:, 0])
         if has_time_split or not is_group:
             is_scored &= other_late

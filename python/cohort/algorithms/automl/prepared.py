@@ -29,7 +29,7 @@ from ...flows.settings import Settings
 from ...flows.table import FlowTable
 from ...reading import Column, Database, Frame, zones
 from ...reading.database import NUMERIC_TYPES
-from . import sampling, separate_test
+from . import sampling, separate_test, typical_row
 from . import target as targets
 from .draft import FlowDrafter, format_flow
 from .features import MAX_CATEGORIES, FeatureEncoder
@@ -252,13 +252,14 @@ def prepare_table(
             max_shards = 1 if settings["draft_only"] else sampling.MAX_SHARDS
             data = fetch_arrays(loader, split_columns.method, scratch or folder.parent, max_shards)
             required_columns = model.save(table, folder)
+            typical_row.save(table, required_columns, folder)
 
         data.file = format_flow(flow, reasons)
         data.method = split_columns.method
         data.split_candidates = split_columns.candidates
         data.report |= {
             "warnings": warnings + data.report["warnings"],
-            "notes": notes,
+            "notes": notes + loader.notes,
             "needed": required_columns,
         }
         data.report["example"] = example_request(table, required_columns)

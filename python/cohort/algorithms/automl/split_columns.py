@@ -20,7 +20,7 @@ class SplitColumns:
         self.time: Column | None = None
         self.group: Column | None = None
         self.candidates: list[SplitCandidate] = []
-        self.serial_names: list[str] = []
+        self.serial_names: list[str] | None = None
         # After `balance`, the parts have different class mixes, so rows must stay in theirs.
         self.is_balanced = any(it.get("type") == "balance" for it in steps)
 
@@ -55,7 +55,7 @@ class SplitColumns:
             self.carry(candidate.column)
 
         # With a split by time, rows of different times are different rows.
-        self.serial_names = [] if has_time else structure.find_serial_columns(table)
+        self.serial_names = None if has_time else structure.find_serial_columns(table)
 
     def follow_weight(self) -> None:
         if column := self.table.columns.get(self.weight_name):

@@ -6,6 +6,7 @@ These are only candidates. After the search, `other_splits.py` measures whether 
 import re
 from collections.abc import Collection
 from dataclasses import dataclass
+from typing import Any
 
 import numpy
 
@@ -24,6 +25,7 @@ TIME_TYPES = ("date", "timestamp")
 MAX_ENTITY_COLUMNS = 2
 MAX_TIME_COLUMNS = 2
 MAX_EXAMINED_COLUMNS = 12
+MAX_COUNTED_COLUMNS = 50
 MAX_MEASUREMENTS = 30
 MIN_ENTITIES = 10
 MIN_TIMES = 5
@@ -70,14 +72,16 @@ def group_sql(sql: str) -> str:
     return f"hash({sql}::VARCHAR) >> 11"
 
 
-def count_distinct(table: FlowTable, names: list[str]) -> dict[str, tuple[int, int]]:
+def count_distinct(table: FlowTable, names: list[str]) -> dict[str, Any]:
     """Returns each column's number of values, and of distinct values."""
     is_exact = table.rows <= MAX_EXACTLY_COUNTED_ROWS
     template = "count(DISTINCT {})" if is_exact else "approx_count_distinct({})"
-    columns = (table.columns[it].sql for it in names)
-    counts = ", ".join(f"[count({it}), {template.format(it)}]" for it in columns)
-    results = table.db.one(f"SELECT {counts} FROM {table.sql}") if names else ()
-    return dict(zip(names, results, strict=True))
+    counts = {}
+    # DuckDB slows to a crawl with hundreds of distinct counts in one query.
+    for name in names:
+        sql = table.columns[name].sql
+        counts[name] = table.db.one(f"SELECT count({sql}), {template.format(sql)} FROM {table.sql}")
+    return counts
 
 
 def variation_within(sample: ColumnSample, is_same_entity: numpy.ndarray, has_order: bool) -> float:
@@ -131,6 +135,7 @@ def is_entity_name(name: str) -> bool:
 def find_entities(table: FlowTable, excluded: Collection[str]) -> list[SplitCandidate]:
     texts = [name for name, it in table.columns.items() if it.type == "text"]
     names = [it for it in texts + whole_number_columns(table) if it not in excluded]
+    names = sorted(names, key=lambda it: not is_entity_name(it))[:MAX_COUNTED_COLUMNS]
 
     rows_per_value = {}
     for name, (rows, distinct) in count_distinct(table, names).items():
@@ -188,8 +193,9 @@ def find_serial_columns(table: FlowTable) -> list[str]:
     if not names:
         return []
 
-    tests = ", ".join(f"count(DISTINCT {table.columns[it].sql}) = count(*)" for it in names)
-    are_unique = table.db.one(
-        f"SELECT {tests} FROM (FROM {table.sql} ORDER BY place LIMIT {SAMPLE_ROWS})"
-    )
-    return [name for name, is_unique in zip(names, are_unique, strict=True) if is_unique]
+    columns = ", ".join(table.columns[it].sql for it in names)
+    query = f"SELECT {columns} FROM {table.sql} ORDER BY place LIMIT {SAMPLE_ROWS}"
+    samples = map(ColumnSample.of, table.db.connection.execute(query).fetchnumpy().values())
+    return [
+        name for name, it in zip(names, samples, strict=True) if len(it.values) == len(it.codes)
+    ]
