@@ -3,6 +3,7 @@
 pub mod address;
 pub mod command;
 pub mod engine;
+pub mod explainer;
 pub mod image;
 pub mod model;
 pub mod prefix;

@@ -187,9 +187,18 @@ pub(crate) async fn capture_middleware(
         return response;
     }
 
-    lock(&exchange).output = CapturedPayload::from_headers(response.headers());
+    let mut payload = CapturedPayload::from_headers(response.headers());
+    // Monitors parse predictions, so store the model's own response without its explanations.
+    let unexplained = response.extensions().get::<crate::explain::UnexplainedResponse>();
+    if let Some(unexplained) = unexplained.filter(|_| output) {
+        payload.content_type.clone_from(&unexplained.content_type);
+        payload.append(&unexplained.body);
+    }
+    lock(&exchange).output = payload;
+
+    let captures_output = output && unexplained.is_none();
     let remaining_bytes = crate::container::content_length(response.headers());
-    let response_state = Some(ResponseState { capture, captures_output: output, remaining_bytes });
+    let response_state = Some(ResponseState { capture, captures_output, remaining_bytes });
     response.map(|inner| Body::new(CapturingBody { inner, exchange, response_state }))
 }
 

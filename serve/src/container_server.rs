@@ -24,6 +24,7 @@ use crate::container::{
     layout_response,
 };
 use crate::error::ServeError;
+use crate::explain::{self, Explainer};
 use crate::frontend::Frontend;
 use crate::metrics::{QueueStats, RequestTracker, ServerMetrics};
 use crate::queue::InferenceError;
@@ -40,6 +41,7 @@ pub(crate) struct ContainerServer {
 
 struct ContainerState {
     container: Box<dyn Container>,
+    explainer: Option<Arc<Explainer>>,
     body_reader: BodyReader,
     metrics: Arc<ServerMetrics>,
     examples: Arc<ExampleRecorder>,
@@ -68,8 +70,15 @@ impl ContainerServer {
         let body_reader = BodyReader::new(config.body_max.0, config.queue_bytes.0);
         let stop_signal = frontend.stop_signal.clone();
         let examples = Arc::clone(&frontend.examples);
-        let state =
-            Arc::new(ContainerState { container, body_reader, metrics, examples, stop_signal });
+        let explainer = frontend.explainer.clone();
+        let state = Arc::new(ContainerState {
+            container,
+            explainer,
+            body_reader,
+            metrics,
+            examples,
+            stop_signal,
+        });
         Ok(Self { frontend, state, failure_receiver })
     }
 
@@ -172,7 +181,8 @@ async fn invoke(State(state): State<Arc<ContainerState>>, request: Request) -> R
                 Payload::Buffered(body) => state.examples.sample(&head.headers, &body.bytes),
                 Payload::Streamed(..) => None,
             };
-            let response = state.container.invoke(head, body).await;
+            let explainer = state.explainer.as_deref();
+            let response = explain::invoke(&*state.container, explainer, head, body).await;
             state.examples.record_outcome(example, response.status());
             response
         }

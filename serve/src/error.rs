@@ -69,6 +69,9 @@ pub enum ServeError {
     /// The user's inference script cannot load the model.
     #[error("cannot load the model: {0}")]
     Handler(String),
+    /// The settings for explanations are invalid.
+    #[error("ExplainerConfig: {0}")]
+    Explainer(String),
     /// A new model fails on a request that the previous model handled.
     #[error(
         "the new model fails on a request that the previous model handled: {0}; to deploy it \
@@ -127,6 +130,7 @@ impl ServeError {
             Self::Model(_)
             | Self::Crash(_)
             | Self::Handler(_)
+            | Self::Explainer(_)
             | Self::SmokeTest(_)
             | Self::Program(_)
             | Self::Unhealthy { .. }

@@ -16,6 +16,7 @@ use crate::async_inference;
 use crate::capture::{self, DataCapture};
 use crate::endpoint_middleware::{self, SupportedTargets};
 use crate::error::ServeError;
+use crate::explain::Explainer;
 use crate::metrics::ServerMetrics;
 use crate::smoke_test::{self, ExampleRecorder};
 
@@ -35,6 +36,8 @@ pub(crate) struct Frontend {
     pub(crate) is_triton: bool,
     /// Records a sample of the requests.
     pub(crate) capture: Option<Arc<DataCapture>>,
+    /// Explains every prediction, if the endpoint is configured to.
+    pub(crate) explainer: Option<Arc<Explainer>>,
     /// The workload name and store that locate asynchronous requests. Requests that are already
     /// queued are served even if the endpoint accepts no new asynchronous requests.
     pub(crate) async_queue: Option<(Name, StoreSection)>,
@@ -74,6 +77,7 @@ impl Frontend {
             targets,
             is_triton: false,
             capture: None,
+            explainer: None,
             async_queue: None,
             examples: example_recorder,
             metrics,

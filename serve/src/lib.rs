@@ -27,6 +27,7 @@ mod document;
 mod endpoint_middleware;
 mod engine;
 mod error;
+mod explain;
 mod frontend;
 mod generation;
 mod generation_jobs;

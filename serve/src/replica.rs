@@ -3,6 +3,7 @@
 
 use std::net::SocketAddr;
 use std::process::ExitCode;
+use std::sync::Arc;
 use std::time::Duration;
 
 use api::ExitClass;
@@ -20,6 +21,7 @@ use crate::container::ReplicaContext;
 use crate::container_server::ContainerServer;
 use crate::endpoint_middleware::SupportedTargets;
 use crate::error::ServeError;
+use crate::explain::Explainer;
 use crate::frontend::Frontend;
 use crate::server::ModelServer;
 use crate::transform::{self, ShardTransformer};
@@ -75,6 +77,7 @@ pub fn run_replica() -> ExitCode {
         | ServeError::Algorithm(_)
         | ServeError::TooLarge { .. }
         | ServeError::Handler(_)
+        | ServeError::Explainer(_)
         | ServeError::SmokeTest(_)
         | ServeError::Transform(_)
         | ServeError::Unhealthy { .. }
@@ -179,6 +182,8 @@ async fn serve(control: &ControlSocket, order: RankOrder) -> Result<(), ServeErr
     frontend.targets = SupportedTargets::from_model(&assignment.model);
     let capture = serving.capture.clone().map(DataCapture::new);
     frontend.capture.clone_from(&capture);
+    let explainer = serving.explainer.as_deref().cloned().map(Explainer::new).transpose();
+    frontend.explainer = explainer.map_err(ServeError::Explainer)?.map(Arc::new);
     frontend.async_queue = Some((assignment.endpoint.clone(), store.clone()));
     let metrics = frontend.metrics.clone();
 

@@ -31,6 +31,7 @@ use crate::container::{BatchPreferences, Container, Payload, join_header_values,
 use crate::content::decode_text;
 use crate::dialect::ApiDialect;
 use crate::error::ServeError;
+use crate::explain::{self, Explainer};
 use crate::frontend::Frontend;
 use crate::generation::{
     GenerationError, GenerationRequest, NativeReply, StreamFraming, generate_response,
@@ -70,6 +71,7 @@ pub struct ModelServer {
 
 struct ServerState {
     model: BuiltInModel,
+    explainer: Option<Arc<Explainer>>,
     body_reader: BodyReader,
     metrics: Arc<ServerMetrics>,
     examples: Arc<ExampleRecorder>,
@@ -223,6 +225,7 @@ impl ModelServer {
         let models = ModelList::from_preprocessor(model.queue.reader());
         let state = ServerState {
             model,
+            explainer: frontend.explainer.clone(),
             body_reader,
             metrics,
             examples: example_recorder,
@@ -341,7 +344,9 @@ async fn invoke(
         }
         Ok(body) => {
             let example = state.examples.sample(&head.headers, &body.bytes);
-            let response = invoke_built_in(&state.model, &head.headers, body).await;
+            let explainer = state.explainer.as_deref();
+            let response =
+                explain::invoke(&state.model, explainer, head, Payload::Buffered(body)).await;
             state.examples.record_outcome(example, response.status());
             response
         }

@@ -228,7 +228,7 @@ pub struct CommandSpec {
 
 impl CommandSpec {
     /// The highest [`Self::level`] that this release knows.
-    pub const LEVEL: u32 = Self::SHARDED_RECOVERY_LEVEL;
+    pub const LEVEL: u32 = Self::EXPLAINER_LEVEL;
     /// The level from which workers can stream and shuffle channels.
     pub const STREAMING_LEVEL: u32 = 3;
     /// The level from which workers support sharded models and hierarchical collectives.
@@ -236,6 +236,8 @@ impl CommandSpec {
     /// The level from which workers and leaders support replica groups, standbys, and the reports
     /// of fitting sizes and hardware errors.
     pub const SHARDED_RECOVERY_LEVEL: u32 = 5;
+    /// The level from which replicas explain their predictions.
+    pub const EXPLAINER_LEVEL: u32 = 6;
 
     /// Returns the protocol level that a worker needs to read this spec. A worker with a lower
     /// level would fail to read the spec and disconnect, so the leader does not send it such tasks.

@@ -324,6 +324,9 @@ pub struct PredictArgs {
     /// Print a language model's output as it is generated.
     #[arg(long, conflicts_with = "input")]
     pub stream: bool,
+    /// Show how much each column changed each prediction, compared with a typical training row.
+    #[arg(long, conflicts_with_all = ["text", "chat", "stream", "queue"])]
+    pub explain: bool,
     /// For an endpoint of `cluster deploy --many`: the model to call, as its path in the folder.
     #[arg(long, value_name = "PATH")]
     pub target_model: Option<String>,

@@ -32,6 +32,16 @@ def layout(job: Job) -> Json | None:
         return api.layout(endpoint)
 
 
+def parse_response(body: bytes, content_type: str) -> Any:
+    """Parses the model's own response, which an endpoint with an ExplainerConfig wraps."""
+    is_one_object = body.startswith(b"{") and b"\n" not in body
+    if is_one_object and b'"explanations":{}' in body:
+        wrapped = json.loads(body).get("predictions")
+        if isinstance(wrapped, dict) and wrapped.keys() == {"content_type", "data"}:
+            return payloads.parse(wrapped["data"].encode(), wrapped["content_type"])
+    return payloads.parse(body, content_type)
+
+
 class Predictor:
     def __init__(
         self,
@@ -60,6 +70,7 @@ class Predictor:
             "content-type": self.content_type,
             "accept": config.get("accept_type", self.content_type),
             "x-amzn-sagemaker-inference-id": CLARIFY_INFERENCE_ID,
+            "x-amzn-sagemaker-enable-explanations": "`false`",
         }
         self.header = [names] if is_clean and self.content_type == "text/csv" else []
         if self.header:
@@ -124,7 +135,7 @@ class Predictor:
                     self.endpoint, self.headers, self.body(batch).encode()
                 )
                 responses += payloads.split_responses(
-                    payloads.parse(body, content_type), len(batch)
+                    parse_response(body, content_type), len(batch)
                 )
             except (ApiError, ValueError) as error:
                 # Retry with smaller batches: some models accept only small requests or a single row.

@@ -2,6 +2,7 @@
 //! resolve model references and implement the other commands that run a model.
 
 pub(super) mod async_inference;
+mod attributions;
 pub(super) mod chat;
 mod engine;
 mod explain;
@@ -17,6 +18,7 @@ use std::path::Path;
 
 use algorithms::InferenceResponse;
 use api::protocol::connect::REQUEST_ID_KEY;
+use api::spec::explainer::ENABLE_EXPLANATIONS_HEADER;
 use api::spec::model::TARGET_CONTAINER_HEADER;
 use api::spec::serving::TARGET_MODEL_HEADER;
 use api::{ExitClass, Name};
@@ -90,6 +92,10 @@ pub async fn predict(global: &GlobalArgs, args: &PredictArgs) -> Result<()> {
     let located_model = lookup?;
     if !located_model.is_built_in {
         return predict_with_local_server(global, args, &located_model, content_type, body).await;
+    }
+
+    if args.explain {
+        return Err(attributions::unsupported_error(&args.model));
     }
 
     let mut model = load_built_in_model(&located_model, args.gpu).await?;
@@ -369,6 +375,8 @@ async fn send_and_print(
         (header, Some(name)) => request.header(header, name),
         (_, None) => request,
     });
+    let request =
+        if args.explain { request.header(ENABLE_EXPLANATIONS_HEADER, "`true`") } else { request };
 
     // Explain a numeric response only to a person, because scripts expect unchanged output. The
     // explanation comes from the endpoint's layout (its description of its outputs), which does not
@@ -381,7 +389,7 @@ async fn send_and_print(
     print_parse_notes(&serve::parse_remarks(response.headers()));
     let status = response.status();
     // A response without a length is streamed.
-    if status.is_success() && response.content_length().is_none() {
+    if status.is_success() && response.content_length().is_none() && !args.explain {
         return streaming::print_stream(global, args, response).await;
     }
 
@@ -398,6 +406,10 @@ async fn send_and_print(
     }
 
     let text = response.text().await.map_err(connection_error)?;
+    if args.explain {
+        return attributions::print(global, &args.model, &text);
+    }
+
     match serde_json::from_str::<InferenceResponse>(&text) {
         Ok(response) if !global.json => print_response(args, &response),
         _ => output::print_line(text.trim_end()),

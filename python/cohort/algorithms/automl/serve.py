@@ -23,6 +23,8 @@ if TYPE_CHECKING:
 OUTPUT_KEYS = ("predicted_label", "probability", "probabilities", "labels")
 # Larger requests are split into batches, because a forest's memory use grows with the row count.
 BATCH_ROWS = 4096
+# A typical training row, for explanations. Models of earlier releases lack it.
+BASELINE_FILE = "baseline.json"
 
 
 class Served(flow.Served):
@@ -56,6 +58,9 @@ class Served(flow.Served):
         # In SageMaker's HYPERPARAMETER_TUNING mode, `probability` refers to the second class.
         self.reports_positive_probability = os.environ.get("COHORT_PROBABILITY") == "positive"
         self.predictor = self.ensemble.predictor(folder)
+
+        baseline_path = folder / BASELINE_FILE
+        self.baseline = json.loads(baseline_path.read_text()) if baseline_path.exists() else None
         return super().load(folder)
 
     def accept(self, model: DuckDBPyConnection) -> str:
@@ -69,7 +74,9 @@ class Served(flow.Served):
         if classes := self.ensemble.classes:
             fields = {"class": "predicted_label", "score": "probabilities"}
             output_layout = {"kind": "classification", **fields, "classes": classes}
-        return {**self.inputs, "answers": output_layout}
+
+        baseline = {"baseline": self.baseline} if self.baseline else {}
+        return {**self.inputs, **baseline, "answers": output_layout}
 
     def decode(self, body: bytes, content_type: str, model: DuckDBPyConnection) -> Any:
         rows = super().decode(body, content_type, model)
