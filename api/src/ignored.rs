@@ -5,6 +5,9 @@
 //! leader stores them in the record's envelope, where the command line and the console read them,
 //! and passes them on to the record's workloads. Workers write them to the log.
 
+mod config;
+pub mod job;
+
 pub use api_job::ignored::IgnoredSetting;
 use serde::{Deserialize, Serialize};
 

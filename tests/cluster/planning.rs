@@ -1,10 +1,14 @@
-//! The choices that Cohort makes for a job before it trains, and its warnings about large models.
+//! The choices that Cohort makes for a job before it trains, and its warnings about large models
+//! and settings without effect.
 
 use std::path::Path;
 
 use serde_json::Value;
 
-use crate::common::{CommandOutput, build_cli_command, new_scratch_dir, run, with_overrides};
+use crate::common::{
+    CommandOutput, build_cli_command, cluster_up_with_slots, invoke_cli_json, new_scratch_dir, run,
+    with_overrides,
+};
 
 const JOB: &str = "name = 'a'\nalgorithm = 'transformer'\nchannels.train.uri = 'text.txt'\n\
     hyperparameters = { layers = 1, width = 16, heads = 2, sequence_length = 8 }\n\
@@ -98,4 +102,62 @@ fn an_ignored_sharded_setting_is_accepted_with_a_warning() {
     assert!(warns(&["output.sharded=false", "output.shard_size=1GB"]));
     assert!(!warns(&["output.sharded=false", "output.dtype=f32"]));
     assert!(!warns(&["output.dtype=bf16"]));
+}
+
+#[test]
+fn settings_that_others_make_ineffective_get_a_warning() {
+    let warnings = |overrides: &[&str]| {
+        let output = run_with_job(&new_scratch_dir(), &["plan"], overrides);
+        let lines = output.stderr.lines().filter(|line| line.contains("has no effect"));
+        lines.filter_map(|line| line.split('`').nth(1)).collect::<Vec<_>>().join(" ")
+    };
+
+    assert_eq!(warnings(&[]), "");
+    assert_eq!(warnings(&["hyperparameters.momentum=0.5"]), "momentum");
+    assert_eq!(warnings(&["hyperparameters.momentum=0.5", "hyperparameters.optimizer=sgd"]), "");
+    assert_eq!(warnings(&["evaluate.every_steps=1"]), "evaluate.every_steps");
+    assert_eq!(warnings(&["stop.max_skips=77"]), "stop.max_skips");
+    assert_eq!(warnings(&["stop.max_skips=77", "stop.divergence=skip"]), "");
+}
+
+#[test]
+fn the_records_of_files_keep_their_ignored_settings() {
+    let folder = &*new_scratch_dir();
+    let cluster_dir = folder.join("cluster");
+    let _cluster = cluster_up_with_slots(&cluster_dir, 2, &[]);
+    let reported = |kind: &str, name: &str| {
+        let record = invoke_cli_json(&cluster_dir, &["get", kind, name]).expect_code(0).last_json();
+        let settings = record["ignored_settings"].as_array().into_iter().flatten();
+        settings.filter_map(|setting| setting["name"].as_str()).collect::<Vec<_>>().join(" ")
+    };
+
+    let momentum = ["hyperparameters.momentum=0.5"];
+    run_with_job(folder, &["submit", "--follow"], &momentum);
+    assert_eq!(reported("job", "a"), "momentum");
+    let log = invoke_cli_json(&cluster_dir, &["logs", "a"]).expect_code(0).stdout;
+    assert!(log.contains("`momentum` has no effect: it needs optimizer = sgd"), "{log}");
+
+    // The momentum applies to some trials of a search that varies the optimizer.
+    for (name, range, expected) in
+        [("rates", "learning_rate=0.1,0.2", "momentum"), ("kinds", "optimizer=sgd,adamw", "")]
+    {
+        let options = ["tune", "--name", name, "--minimize", "train:loss", "--param", range];
+        run_with_job(folder, &options, &momentum);
+        assert_eq!(reported("tuning", name), expected);
+    }
+
+    let pipeline = folder.join("flow.toml");
+    for (step_keys, expected) in [
+        (
+            "retry-backoff = 3\njob.stop.max_skips = 7",
+            "steps.fit.retry-backoff steps.fit.stop.max_skips",
+        ),
+        ("retry-backoff = 3\nretries = 1", ""),
+    ] {
+        let text = format!("[steps.fit]\njob.file = 'job.toml'\n{step_keys}\n");
+        std::fs::write(&pipeline, text).expect("written");
+        invoke_cli_json(&cluster_dir, &["pipeline", "save", pipeline.to_str().expect("UTF-8")])
+            .expect_code(0);
+        assert_eq!(reported("pipeline", "flow"), expected);
+    }
 }

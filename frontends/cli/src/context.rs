@@ -106,6 +106,9 @@ pub fn read_config(path: &Path) -> Result<ClusterConfig> {
     if config.cluster.offline {
         api::offline::go_offline();
     }
+    for setting in config.ignored_settings() {
+        crate::retired::warn_once(format!("{}: {setting}", path.display()));
+    }
     Ok(config)
 }
 

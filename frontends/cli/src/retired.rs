@@ -6,13 +6,20 @@ use std::path::Path;
 use std::sync::{Mutex, PoisonError};
 
 use api::document;
+use api::ignored::IgnoredSetting;
 use api::retired::{RetiredSetting, SETTINGS};
 
-/// Warns about a retired flag or setting, only once even if its file is read several times.
+/// Warns about a retired flag or setting.
 pub fn warn(name: &str, reason: &str) {
+    warn_once(format!("`{name}` no longer has an effect: {reason}; you can remove it"));
+}
+
+/// Prints a warning only once, even if the file that it is about is read several times.
+pub fn warn_once(message: String) {
     static PRINTED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
-    if PRINTED.lock().unwrap_or_else(PoisonError::into_inner).insert(name.to_owned()) {
-        eprintln!("warning: `{name}` no longer has an effect: {reason}; you can remove it");
+    let line = format!("warning: {}", crate::output::sanitize(&message));
+    if PRINTED.lock().unwrap_or_else(PoisonError::into_inner).insert(message) {
+        eprintln!("{line}");
     }
 }
 
@@ -25,12 +32,16 @@ pub fn explicit_settings(file: Option<&Path>, overrides: &[String]) -> toml::Tab
     table
 }
 
-/// Warns about retired settings in a file and in the `--set` values.
-pub fn warn_about_settings(file: Option<&Path>, overrides: &[String]) {
+/// Warns about retired settings in a file and in the `--set` values, and returns them.
+pub fn warn_about_settings(file: Option<&Path>, overrides: &[String]) -> Vec<IgnoredSetting> {
     let table = explicit_settings(file, overrides);
+    let mut settings = Vec::new();
     for RetiredSetting { section, key, explanation: reason } in SETTINGS {
         if table.get(section).is_some_and(|section| section.get(key).is_some()) {
-            warn(&format!("{section}.{key}"), reason);
+            let name = format!("{section}.{key}");
+            warn(&name, reason);
+            settings.push(IgnoredSetting::new(name, reason));
         }
     }
+    settings
 }

@@ -2,12 +2,12 @@
 //! command rather than in the native trainer.
 
 use algorithms::{BASE_CHANNEL, ModelDescriptor};
-use api::JobSpec;
 use api::config::StoreSection;
 use api::job::{Channel, JobError};
 use api::records::{ModelRecord, WorkerState};
 use api::resources::HostResources;
 use api::schema::{AlgorithmSchema, Engine};
+use api::{JobSpec, ignored};
 use client::ClusterClient;
 use python::LibraryAlgorithm;
 use store::keys::MODEL_DESCRIPTOR;
@@ -94,7 +94,7 @@ pub fn resolve(spec: &mut JobSpec, base: Option<BaseModel>) -> Result<()> {
 
 /// Applies `--set` to a job that is being resumed, and validates the result.
 pub fn apply_resume_overrides(job: &JobSpec, overrides: &[String]) -> Result<JobSpec> {
-    let spec = job.with_overrides(overrides).map_err(|mut error| {
+    let mut spec = job.with_overrides(overrides).map_err(|mut error| {
         // A resumed job cannot change `[batch]`.
         if let JobError::TooFewLanes { alternative, .. } = &mut error {
             *alternative = format!("submit a new job with {alternative}");
@@ -106,6 +106,9 @@ pub fn apply_resume_overrides(job: &JobSpec, overrides: &[String]) -> Result<Job
         // Validate `[output]` on a copy, so that the job keeps its hyperparameters.
         resolve(&mut spec.clone(), None)?;
     }
+
+    let schema = library::schema_for_job(&spec)?;
+    ignored::job::refresh(&mut spec, &schema, &[]);
     Ok(spec)
 }
 
@@ -158,14 +161,20 @@ pub async fn hosts_for_plan(client: &ClusterClient, spec: &JobSpec) -> Result<Ve
 }
 
 /// Plans a resolved job's parallelism for `hosts`, and validates the job. Returns notes for the
-/// user about the choices that were made.
+/// user about the choices that were made. The job's origin gets the settings that have no effect.
 pub fn plan_and_validate(spec: &mut JobSpec, hosts: &[HostResources]) -> Result<Vec<String>> {
     let mut notes = Vec::new();
+    let written_plan = spec.parallel.clone();
+    let schema = library::schema_for_job(spec)?;
+    ignored::job::refresh(spec, &schema, &[]);
+
     if let Some(library) = library::for_job(spec) {
         library.build_command(spec).map_err(RequestError::usage)?;
     } else {
         notes.extend(planner::resolve_auto_plan(spec, hosts)?);
         notes.extend(spec.batch.chosen_lanes_note());
+        let replaced = ignored::job::replaced_by_plan(&written_plan, &spec.parallel);
+        spec.origin.ignored_settings.extend(replaced);
     }
 
     spec.validate()?;

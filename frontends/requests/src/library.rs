@@ -2,6 +2,7 @@
 //! cluster runs as a command.
 
 use api::document::unknown_name_message;
+use api::ignored::IgnoredSetting;
 use api::job::Channel;
 use api::schema::{AlgorithmSchema, HyperparameterKind, HyperparameterValue};
 use api::spec::command::CommandSpec;
@@ -78,6 +79,10 @@ pub(crate) fn set_hyperparameter(
     check(HyperparameterValue::Text(text.into()))
         .or_else(|_| check(parsed_value))
         .map_err(|it| it.to_string())?;
+
+    let ignored = schema.hyperparameters.iter().find(|it| it.name == name && it.ignored);
+    let report = ignored.map(|it| IgnoredSetting::new(name, &it.description));
+    command.origin.ignored_settings.extend(report);
 
     command.hyperparameters.get_or_insert_default().insert(name.into(), text.into());
     Ok(())

@@ -1,9 +1,13 @@
 //! Builds hyperparameter searches for algorithms that have a schema.
 
 use api::document::unknown_name_message;
+use api::ignored::IgnoredSettingsChange;
+use api::protocol::command::ApplyRequest;
 use api::schema::{AlgorithmSchema, Engine, MetricDirection};
 use api::space::SearchSpace;
+use api::spec::command::CommandSpec;
 use api::{JobSpec, WorkloadSpec};
+use coordinator_core::kinds::Kind;
 use coordinator_core::kinds::tuning::{
     self, MAX_TRIALS, SearchStrategy, TrialDefinition, TrialTemplate, TuningSpec,
 };
@@ -22,17 +26,41 @@ pub fn set_trial_template(
     spec: &mut TuningSpec,
     index: usize,
     job: &JobSpec,
-    workload: WorkloadSpec,
+    mut workload: WorkloadSpec,
 ) -> Result<()> {
     let definition = &spec.definitions[index];
     let schema = library::schema_for_job(job)?;
     check_objective(spec, definition, job, &schema).map_err(RequestError::usage)?;
     check_ranges(&definition.space, job, &schema).map_err(RequestError::usage)?;
 
+    // A searched value may decide whether another setting applies.
+    let searched = Vec::from_iter(definition.space.ranges().keys().map(String::as_str));
+    let mut searched_job = job.clone();
+    api::ignored::job::refresh(&mut searched_job, &schema, &searched);
+    if let WorkloadSpec::Job(JobSpec { origin, .. })
+    | WorkloadSpec::Command(CommandSpec { origin, .. }) = &mut workload
+    {
+        origin.ignored_settings = searched_job.origin.ignored_settings;
+    }
+
     let template =
         insert_placeholders(workload, &job.algorithm, &definition.space, &definition.objective)?;
     spec.definitions[index].template = TrialTemplate::Workload(Box::new(template));
     Ok(())
+}
+
+/// Builds the request that creates a search, which reports the ignored settings of its trials.
+pub fn apply_request(name: api::Name, spec: &TuningSpec) -> ApplyRequest {
+    let origins = spec.definitions.iter().filter_map(|definition| match &definition.template {
+        TrialTemplate::Workload(template) => template.origin(),
+        TrialTemplate::Request(_) => None,
+    });
+    let add = origins.flat_map(|origin| origin.ignored_settings.clone()).collect();
+
+    ApplyRequest {
+        ignored_settings: IgnoredSettingsChange { add, ..Default::default() },
+        ..ApplyRequest::new(tuning::Tuning::NAME, name, serde_json::json!(spec))
+    }
 }
 
 /// Returns the number of trials to run if the user specifies none.

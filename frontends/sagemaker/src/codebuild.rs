@@ -59,11 +59,7 @@ pub(crate) async fn answer(call: OperationCall<'_>) -> Result<Value> {
 
             let message = format!("there is no project `{name:.300}`");
             let not_found = || ApiError::new("ResourceNotFoundException", message);
-            start_build(
-                api,
-                &find_project(api, &id).await?.ok_or_else(not_found)?.spec.request[PROJECT_FIELD],
-            )
-            .await
+            start_build(api, find_project(api, &id).await?.ok_or_else(not_found)?).await
         }
         "BatchGetBuilds" => {
             let mut builds = Vec::new();
@@ -97,7 +93,8 @@ fn invalid_input(message: impl Into<String>) -> ApiError {
     ApiError::new("InvalidInputException", message)
 }
 
-async fn start_build(api: &ApiContext, project: &Value) -> Result<Value> {
+async fn start_build(api: &ApiContext, record: RecordOf<Artifact>) -> Result<Value> {
+    let project = &record.spec.request[PROJECT_FIELD];
     let uri = format!("s3://{}", get_str(&project["source"], "location"));
     if let Some(authorization) = api
         .authorization
@@ -113,7 +110,7 @@ async fn start_build(api: &ApiContext, project: &Value) -> Result<Value> {
     let variables =
         variables.map(|it| (get_str(it, "name").to_owned(), get_str(it, "value").to_owned()));
     let suffix = api::random::random_hex::<4>().map_err(|error| ApiError::unavailable(&error))?;
-    let spec = CommandSpec {
+    let mut spec = CommandSpec {
         channels: channels.uris,
         selections: channels.selections,
         environment: variables.filter(|(name, _)| name.starts_with("IMAGE_")).collect(),
@@ -124,6 +121,7 @@ async fn start_build(api: &ApiContext, project: &Value) -> Result<Value> {
             [""; 0],
         )
     };
+    spec.origin.ignored_settings = record.ignored_settings;
 
     let id = format!("{}:{}", get_str(project, "name"), api.client.submit(&spec).await?.id);
     let build = json!({ "id": id, "projectName": project["name"], "buildStatus": "IN_PROGRESS" });

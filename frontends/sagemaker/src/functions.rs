@@ -69,7 +69,9 @@ pub(crate) async fn handle_request(
 
     if name.is_empty() {
         return match *method {
-            Method::GET => Ok(axum::Json(list_functions(api, caller).await?).into_response()),
+            Method::GET => {
+                Ok(axum::Json(list_functions(api, caller, &query).await?).into_response())
+            }
             Method::POST => {
                 let configuration =
                     describe_function(caller, &create_function(api, parse_body(body)?).await?);
@@ -94,7 +96,10 @@ pub(crate) async fn handle_request(
         (&Method::GET, "configuration") => describe_function(caller, &function),
         (&Method::PUT, "configuration") => {
             let request = parse_body(body)?;
-            let edit = |it: &mut FunctionRecord| apply_settings(&mut it.spec.request, &request);
+            let edit = |record: &mut FunctionRecord| {
+                check_revision(record, &request)?;
+                apply_settings(&mut record.spec.request, &request)
+            };
             describe_function(
                 caller,
                 &api.client.update::<Function, ApiError>(&function.id, edit).await?,
@@ -102,9 +107,9 @@ pub(crate) async fn handle_request(
         }
         (&Method::PUT, "code") => {
             let request = parse_body(body)?;
-            values::reject_if_used(&[("DryRun", request["DryRun"] == true)])?;
             let new_spec = store_code(api, &request).await?;
             let edit = |record: &mut FunctionRecord| {
+                check_revision(record, &request)?;
                 let previous_spec = std::mem::replace(&mut record.spec, new_spec.clone());
                 record.spec.request["FunctionName"] = previous_spec.request["FunctionName"].clone();
                 apply_settings(&mut record.spec.request, &previous_spec.request)
@@ -170,11 +175,31 @@ async fn find_function(
     })
 }
 
-async fn list_functions(api: &ApiContext, caller: &ApiCaller) -> Result<Value> {
+async fn list_functions(api: &ApiContext, caller: &ApiCaller, query: &Value) -> Result<Value> {
     let functions = api.client.all_records::<Function>().await?;
-    Ok(
-        json!({ "Functions": functions.iter().map(|it| describe_function(caller, it)).collect::<Value>() }),
-    )
+    let entries = functions.iter().map(|it| (it.id.clone(), describe_function(caller, it)));
+
+    let page_size = get_str(query, "MaxItems").parse().unwrap_or(u32::MAX.into());
+    let position = json!({ "NextToken": query["Marker"] });
+    let page =
+        values::paginate_entries(&position, "Functions", entries.collect(), true, page_size)?;
+    let response = json!({ "Functions": page["Functions"], "NextMarker": page["NextToken"] });
+    Ok(values::non_null_fields(response).into())
+}
+
+/// Fails if an update names a `RevisionId`, and the function has changed since that revision.
+fn check_revision(function: &FunctionRecord, request: &Value) -> Result<()> {
+    let revision = function.revision.to_string();
+    match request["RevisionId"].as_str().filter(|expected| *expected != revision) {
+        Some(expected) => {
+            let message = format!(
+                "RevisionId is `{expected:.80}`, but the function has the revision {revision}: read it again"
+            );
+            let error = ApiError::new("PreconditionFailedException", message);
+            Err(ApiError { status: StatusCode::PRECONDITION_FAILED, ..error })
+        }
+        None => Ok(()),
+    }
 }
 
 async fn create_function(api: &ApiContext, request: Value) -> Result<FunctionRecord> {

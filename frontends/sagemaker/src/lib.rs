@@ -2,8 +2,8 @@
 //! cluster. boto3, the `aws` CLI and the SageMaker SDK connect through `AWS_ENDPOINT_URL`.
 //!
 //! All services share one port, and the request signature identifies the service. Requests are
-//! validated against `api-model.json`. This frontend is an ordinary cluster client: it holds no
-//! state and makes no decisions.
+//! validated against `api-model.json`, and `members` says which of their members have an effect.
+//! This frontend is an ordinary cluster client: it holds no state and makes no decisions.
 
 #![forbid(unsafe_code)]
 
@@ -27,6 +27,7 @@ mod jobs;
 pub mod jumpstart;
 mod keys;
 mod logs;
+mod members;
 mod metrics;
 mod model;
 mod operations;
@@ -63,6 +64,12 @@ use serde_json::Value;
 use self::context::{ApiCaller, ApiContext, OperationCall};
 use self::error::Result;
 
+/// Creates a future on the heap. Unoptimized builds would otherwise keep the futures of all modules
+/// in the dispatcher's stack frame.
+fn on_heap<F: Future>(create: impl FnOnce() -> F) -> std::pin::Pin<Box<F>> {
+    Box::pin(create())
+}
+
 /// Declares the operation modules. Each provides `OPERATIONS` and `handle_operation`. The functions
 /// after a colon resolve the module's ARNs to records for the tagging operations.
 macro_rules! kinds {
@@ -73,9 +80,14 @@ macro_rules! kinds {
             $($module::OPERATIONS.contains(&operation))||*
         }
 
+        #[cfg(test)]
+        fn available_operations() -> impl Iterator<Item = &'static str> {
+            std::iter::empty()$(.chain($module::OPERATIONS))*
+        }
+
         async fn dispatch_operation(call: OperationCall<'_>) -> Option<Result<Value>> {
             $(if $module::OPERATIONS.contains(&call.operation) {
-                return Some($module::handle_operation(call).await);
+                return Some(on_heap(|| $module::handle_operation(call)).await);
             })*
             None
         }

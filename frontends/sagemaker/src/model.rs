@@ -119,6 +119,12 @@ fn input_shape(operation: &str) -> Option<&'static ShapeRef> {
     SERVICE_MODEL.operations.get(operation)?.input.as_ref()
 }
 
+/// Returns the name of an operation's request shape, if the model has the operation.
+#[cfg(test)]
+pub(crate) fn input_shape_name(operation: &str) -> Option<&'static str> {
+    input_shape(operation).map(|input| input.shape.as_str())
+}
+
 /// Returns the name of an operation's response shape.
 pub(crate) fn output_shape(operation: &str) -> &'static str {
     let output =

@@ -110,19 +110,8 @@ pub(crate) async fn handle_operation(call: OperationCall<'_>) -> Result<Value> {
 
 /// Applies a `CreateNotebookInstance` request to `spec`.
 fn apply_request(api: &ApiContext, spec: &mut NotebookSpec, request: Value) -> Result<()> {
-    let has_items = |field: &str| request[field].as_array().is_some_and(|items| !items.is_empty());
-    values::reject_if_used(&[
-        ("AcceleratorTypes", has_items("AcceleratorTypes")),
-        ("DefaultCodeRepository", request["DefaultCodeRepository"].is_string()),
-        ("AdditionalCodeRepositories", has_items("AdditionalCodeRepositories")),
-        // Users rely on this setting for isolation, so it cannot be ignored.
-        ("DirectInternetAccess=Disabled", request["DirectInternetAccess"] == "Disabled"),
-    ])?;
-
-    let ignored_settings = ["KmsKeyId", "RootAccess", "SecurityGroupIds", "SubnetId"];
-    let ignored_settings: Vec<&str> =
-        ignored_settings.into_iter().filter(|it| !request[it].is_null()).collect();
-    spec.note = jobs::format_ignored_note(&ignored_settings);
+    // Earlier releases listed the ignored settings here.
+    spec.note = None;
     spec.instance = instances::from_request(api, &request);
     spec.lifecycle = request[LIFECYCLE_CONFIG_FIELD].as_str().map(to_record_name).transpose()?;
     spec.request = Some(request);

@@ -4,7 +4,7 @@ use serde_json::Value;
 
 use crate::context::{ApiContext, OperationCall};
 use crate::error::{ApiError, Result};
-use crate::{is_available, model};
+use crate::{is_available, members, model};
 
 /// Validates a request against the service model and normalizes its URIs.
 pub(crate) fn validate_and_normalize(
@@ -26,7 +26,8 @@ pub(crate) fn validate_and_normalize(
 /// Dispatches a request that has already been validated.
 pub(crate) async fn handle_operation(call: OperationCall<'_>) -> Result<Value> {
     let OperationCall { operation, .. } = call;
-    crate::dispatch_operation(call).await.unwrap_or_else(|| {
+    let api = &members::review_call(call).await?;
+    crate::dispatch_operation(OperationCall { api, ..call }).await.unwrap_or_else(|| {
         let is_known = model::is_operation(operation);
         let problem = if is_known { "is not available here yet" } else { "does not exist" };
         let message = format!(

@@ -2,7 +2,7 @@
 //! core). An execution is a pipeline run. A pipeline's record stores both the original request and
 //! the translated definition.
 
-mod definition;
+pub(crate) mod definition;
 mod executions;
 mod properties;
 mod steps;
@@ -123,7 +123,11 @@ pub(crate) async fn find_tags(
 }
 
 /// Finds a pipeline by name or ARN.
-async fn find_pipeline(api: &ApiContext, caller: &ApiCaller, name: &str) -> Result<PipelineRecord> {
+pub(crate) async fn find_pipeline(
+    api: &ApiContext,
+    caller: &ApiCaller,
+    name: &str,
+) -> Result<PipelineRecord> {
     let name = name.split_once(":pipeline/").map_or(name, |(_, name)| name);
     let pipeline = api.client.record::<Pipeline>(to_record_id(name)?.as_str()).await.optional()?;
     pipeline.ok_or_else(|| not_found("Pipeline", &caller.arn("pipeline", name)))
@@ -262,7 +266,7 @@ fn seal_hub_tokens(api: &ApiContext, definition_json: &str) -> String {
 }
 
 /// Reads the definition JSON, which is either inline or in S3.
-async fn read_definition(api: &ApiContext, request: &Value) -> Result<Option<String>> {
+pub(crate) async fn read_definition(api: &ApiContext, request: &Value) -> Result<Option<String>> {
     let inline_definition = &request["PipelineDefinition"];
     let s3_location = &request["PipelineDefinitionS3Location"];
     if s3_location.is_null() {
@@ -300,7 +304,7 @@ async fn read_definition(api: &ApiContext, request: &Value) -> Result<Option<Str
 
 /// Returns the definition as it was submitted, or `None` for a pipeline created from
 /// `pipeline.toml`.
-fn original_definition(spec: &PipelineSpec) -> Option<String> {
+pub(crate) fn original_definition(spec: &PipelineSpec) -> Option<String> {
     let compressed_bytes = BASE64_STANDARD
         .decode(stored_request(spec.request.as_ref())[COMPRESSED_DEFINITION_FIELD].as_str()?)
         .ok()?;

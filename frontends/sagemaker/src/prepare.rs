@@ -7,13 +7,13 @@ use coordinator_core::kinds::child::{ChildSpec, SageMakerRequest};
 use coordinator_core::kinds::function::INVOKE_OPERATION;
 use serde_json::Value;
 
-use crate::context::{ApiCaller, ApiContext, ApiOptions};
+use crate::context::{ApiCaller, ApiContext, ApiOptions, OperationCall};
 use crate::error::{ApiError, Result};
 use crate::monitors::checks;
 use crate::values::{get_str, to_record_name};
 use crate::{
-    automl, configs, endpoints, models, operations, processing, registry, training, transform,
-    tuning,
+    automl, configs, endpoints, members, models, operations, processing, registry, training,
+    transform, tuning,
 };
 
 /// Handles the [`PREPARE`](coordinator_core::kinds::child::PREPARE_REQUEST) task. Blocks the calling
@@ -35,7 +35,13 @@ pub async fn prepare(
         crate::ecr::pin_registry_images(&api, &mut arguments).await?;
     }
 
-    Ok(build_child(&api, &ApiCaller::from_sender(sender), &operation, &arguments).await?)
+    let caller = ApiCaller::from_sender(sender);
+    let call = OperationCall::new(&api, &caller, &operation, &arguments);
+    let ignored_settings = members::review_step(call).await?;
+
+    let mut child = build_child(&api, &caller, &operation, &arguments).await?;
+    members::attach_to_child(&mut child, ignored_settings);
+    Ok(child)
 }
 
 async fn build_child(

@@ -42,7 +42,18 @@ pub(crate) async fn handle_operation(
             api.client.tag(record_kind, &id, BTreeMap::new(), keys).await?;
             return Ok(json!({}));
         }
-        _ => {}
+        _ => {
+            let entries = values::array_items(&to_json(&tags)).to_vec();
+            let entries = entries.into_iter().map(|tag| (get_str(&tag, "Key").to_owned(), tag));
+            // The list is in ascending order, and by default on one page.
+            return values::paginate_entries(
+                request,
+                "Tags",
+                entries.collect(),
+                true,
+                u32::MAX.into(),
+            );
+        }
     }
 
     Ok(json!({ "Tags": to_json(&tags) }))

@@ -170,11 +170,6 @@ class Job:
         self.user_set_names = {
             it for it in supplied if it not in defaults or self.settings[it] != defaults[it]
         }
-        for name in sorted(self.user_set_names & rules.keys()):
-            if rules[name].get("ignored"):
-                self.log(
-                    f"hyperparameter `{name}` has no effect here. {rules[name]['description']}"
-                )
 
         self.channels = self.find_channels()
         self.has_signal = False

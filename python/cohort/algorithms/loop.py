@@ -44,7 +44,7 @@ def build_optimizer(job: Job, optimizer_name: str, network: torch.nn.Module) -> 
     momentum = {"momentum": settings.get("momentum", 0)}
     # As in MXNet, Adadelta ignores `learning_rate`, because typical rates are too small for it to learn anything.
     if optimizer_name == "adadelta" and "learning_rate" in job.user_set_names:
-        job.log("hyperparameter `learning_rate` has no effect with adadelta")
+        job.log("warning: hyperparameter `learning_rate` has no effect with adadelta")
 
     optimizer_class, extra_options = {
         "adam": (torch.optim.Adam, {"fused": True}),

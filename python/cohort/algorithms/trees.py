@@ -68,7 +68,7 @@ class TabularProblem:
         if len(train_names := channels.keys() & {"train", "training"}) != 1:
             sys.exit("expected one channel with the name train")
         if "model" in channels:
-            job.log("the `model` channel has no effect here: training starts from scratch")
+            job.log("warning: the `model` channel has no effect here: training starts from scratch")
         if job.gpus:
             job.log(f"{job.schema['name']} trains on the CPU: the GPUs are not used")
 

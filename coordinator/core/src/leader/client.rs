@@ -593,12 +593,7 @@ impl Leader {
                 )?;
             }
 
-            // The ignored settings that were inherited from the parent stay.
-            if let Some((old, new)) = record.spec.origin().zip(spec.origin()) {
-                record.ignored_settings.retain(|it| !old.ignored_settings.contains(it));
-                let settings = new.ignored_settings.iter().chain(&record.ignored_settings);
-                record.ignored_settings = ignored::merge(settings.cloned());
-            }
+            record.ignored_settings = RecordOrigin::default().ignored_settings_of(&spec);
             record.spec = spec;
         }
 

@@ -546,7 +546,8 @@ impl Leader {
             ChildAction::ApplyUnowned(apply) => {
                 self.apply(draft, records, &origin.without_parent(), apply)
             }
-            ChildAction::Resume(child, spec) => {
+            ChildAction::Resume(child, mut spec) => {
+                spec.add_ignored_settings(origin.ignored_settings.clone());
                 let finished_workload =
                     self.find_workload(records, &child.kind, &format!("@{}", child.id))?;
                 self.requeue(draft, records, &finished_workload, Some(spec))

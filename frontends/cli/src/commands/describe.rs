@@ -35,7 +35,9 @@ pub(super) fn print_record(entry: &ListEntry, record: &Value) {
         ("created", (row.created_ms > 0).then(|| output::format_ago(row.created_ms))),
     ];
     let present_fields = fields.into_iter().filter_map(|(name, text)| Some((name, text?)));
-    super::runs::print_pairs(present_fields.filter(|(_, text)| !text.is_empty()));
+    let present_fields = present_fields.filter(|(_, text)| !text.is_empty());
+    let ignored_settings = envelope.ignored_settings.iter().map(|it| ("ignored", it.to_string()));
+    super::runs::print_pairs(present_fields.chain(ignored_settings));
 
     for (title, section_key) in [("Settings:", "spec"), ("Status:", "status")] {
         let mut rows = Vec::new();

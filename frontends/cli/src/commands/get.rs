@@ -145,6 +145,14 @@ impl ListLayout for RecordLayout<'_> {
             projects,
             &empty_message,
         );
+
+        for ListEntry { envelope, .. } in entries {
+            let names = envelope.ignored_settings.iter().map(|setting| setting.name.as_str());
+            let names = output::sanitize(&Vec::from_iter(names).join(", "));
+            if !names.is_empty() {
+                eprintln!("note: `{}` ignores {}", envelope.id, output::truncate(&names, 200));
+            }
+        }
         Ok(())
     }
 }

@@ -4,6 +4,7 @@ use std::ffi::OsStr;
 use std::path::Path;
 
 use api::JobSpec;
+use api::ignored::IgnoredSetting;
 use requests::job;
 
 use super::{data, models, plan};
@@ -59,9 +60,11 @@ pub(super) async fn finalize_job(global: &GlobalArgs, mut spec: JobSpec) -> Resu
         true => Box::pin(plan::hosts::find_resources(global)).await,
         false => Vec::new(),
     };
+    let known_settings = spec.origin.ignored_settings.clone();
     for note in job::plan_and_validate(&mut spec, &hosts)? {
         eprintln!("note: {}", output::sanitize(&note));
     }
+    warn_about_new_settings(&known_settings, &spec);
 
     for (name, channel) in &spec.channels {
         let Some(path) = channel.uri.strip_prefix("file://").map(Path::new) else { continue };
@@ -86,21 +89,30 @@ pub(super) async fn finalize_job(global: &GlobalArgs, mut spec: JobSpec) -> Resu
 /// Loads a job file, and fills in its defaults and the dimensions of its base model.
 pub async fn resolve_job(global: &GlobalArgs, file: &JobFileArgs) -> Result<JobSpec> {
     let mut spec = JobSpec::load(&file.path, &file.overrides).map_err(job::explain_parse_error)?;
-    crate::retired::warn_about_settings(Some(&file.path), &file.overrides);
+    spec.origin.ignored_settings =
+        crate::retired::warn_about_settings(Some(&file.path), &file.overrides);
     apply_defaults(global, &mut spec, Some(folder_of(file))).await?;
-    warn_if_sharded_is_ignored(&spec, Some(&file.path), &file.overrides);
+    warn_if_sharded_is_ignored(&mut spec, Some(&file.path), &file.overrides);
     Ok(spec)
 }
 
 /// Applies `--set` to a job that is being resumed, and warns about a value that has no effect.
 pub(super) fn apply_resume_overrides(old_spec: &JobSpec, overrides: &[String]) -> Result<JobSpec> {
-    let spec = job::apply_resume_overrides(old_spec, overrides)?;
-    warn_if_sharded_is_ignored(&spec, None, overrides);
+    let mut spec = job::apply_resume_overrides(old_spec, overrides)?;
+    warn_about_new_settings(&old_spec.origin.ignored_settings, &spec);
+    warn_if_sharded_is_ignored(&mut spec, None, overrides);
     Ok(spec)
 }
 
+/// Warns about the job's ignored settings, except for those that the user already knows about.
+fn warn_about_new_settings(known: &[IgnoredSetting], spec: &JobSpec) {
+    for setting in spec.origin.ignored_settings.iter().filter(|it| !known.contains(it)) {
+        crate::retired::warn_once(setting.to_string());
+    }
+}
+
 /// Warns if the user wrote `output.sharded = false`, but another setting selects shards.
-fn warn_if_sharded_is_ignored(spec: &JobSpec, file: Option<&Path>, overrides: &[String]) {
+fn warn_if_sharded_is_ignored(spec: &mut JobSpec, file: Option<&Path>, overrides: &[String]) {
     if spec.output.sharded || !spec.output.requests_shards() {
         return;
     }
@@ -108,11 +120,9 @@ fn warn_if_sharded_is_ignored(spec: &JobSpec, file: Option<&Path>, overrides: &[
     // In `spec`, an explicit `false` looks like the default.
     let settings = crate::retired::explicit_settings(file, overrides);
     if settings.get("output").is_some_and(|section| section.get("sharded").is_some()) {
-        eprintln!(
-            "warning: output.sharded = false has no effect on `{}`: a single file needs \
-             output.dtype = \"f32\" and no output.shard_size",
-            spec.name
-        );
+        let reason = "a single file needs output.dtype = \"f32\" and no output.shard_size";
+        eprintln!("warning: output.sharded = false has no effect on `{}`: {reason}", spec.name);
+        spec.origin.ignored_settings.push(IgnoredSetting::new("output.sharded", reason));
     }
 }
 

@@ -104,6 +104,7 @@ pub async fn show(global: &GlobalArgs, name: &str) -> Result<()> {
             "id": job.id,
             "owner": job.owner,
             "tags": job.tags,
+            "ignored_settings": job.ignored_settings,
             "spec": job.spec,
             "status": status,
             "goodput_fraction": status.goodput.fraction().filter(|_| has_steps),
@@ -194,6 +195,8 @@ pub async fn show(global: &GlobalArgs, name: &str) -> Result<()> {
         fields.extend(changes.into_iter().map(|it| ("warning", it)));
     }
     fields.extend(status.warning.clone().map(|warning| ("warning", warning)));
+    fields.extend(status.printed_warnings.iter().map(|warning| ("warning", warning.clone())));
+    fields.extend(job.ignored_settings.iter().map(|setting| ("ignored", setting.to_string())));
     fields.extend(
         status.rules.iter().map(|it| ("rule", format!("{} ({}): {}", it.rule, it.state, it.text))),
     );

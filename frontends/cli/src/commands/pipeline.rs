@@ -2,6 +2,7 @@
 //! pass on files and values.
 
 mod file;
+mod ignored;
 mod placeholders;
 mod report;
 mod tables;
@@ -9,7 +10,8 @@ mod tables;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use api::protocol::command::{Command, Precondition, RecordWithVersion};
+use api::ignored::IgnoredSettingsChange;
+use api::protocol::command::{ApplyRequest, Command, RecordWithVersion};
 use api::protocol::query::{Condition, Operator, Query};
 use api::records::Phase;
 use api::{ExitClass, Name};
@@ -247,9 +249,14 @@ async fn save_pipeline(
 ) -> Result<RecordOf<Pipeline>> {
     let (access, store, client) = ClusterAccess::find_and_connect(global).await?;
     let spec = validated.upload(global, &access, &store, &client).await?;
-    Ok(client
-        .apply::<Pipeline>(validated.name.clone(), &spec, BTreeMap::new(), Precondition::Any)
-        .await?)
+    let request = ApplyRequest::new(KIND_PIPELINE, validated.name.clone(), json!(spec));
+
+    // Send the list only if it changes, because coordinators of earlier releases reject it.
+    let add = validated.ignored_settings.clone();
+    let previous = client.record::<Pipeline>(validated.name.as_str()).await.ok();
+    let clear = previous.is_some_and(|pipeline| !pipeline.ignored_settings.is_empty());
+    let ignored_settings = IgnoredSettingsChange { clear, add, remove: Vec::new() };
+    Ok(client.apply_request::<Pipeline>(ApplyRequest { ignored_settings, ..request }).await?)
 }
 
 fn parse_assignments(option: &str, assignments: &[String]) -> Result<BTreeMap<String, Value>> {

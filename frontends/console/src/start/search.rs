@@ -6,11 +6,9 @@ use api::protocol::command::{ApplyRequest, Precondition};
 use api::schema::{AlgorithmSchema, Hyperparameter, HyperparameterKind};
 use api::space::SearchSpace;
 use api::{JobSpec, Name, WorkloadSpec};
-use coordinator_core::kinds::Kind as _;
-use coordinator_core::kinds::tuning::{self, TrialDefinition, TrialTemplate, Tuning, TuningSpec};
+use coordinator_core::kinds::tuning::{self, TrialDefinition, TrialTemplate, TuningSpec};
 use maud::{Markup, html};
 use requests::search::DEFAULT_OBJECTIVE;
-use serde_json::json;
 
 use super::inputs::{FormInput, render_grid};
 use crate::context::FormFields;
@@ -182,7 +180,7 @@ impl SearchInputs {
         tuning::validate_spec(&spec).map_err(PageError::invalid)?;
         Ok(ApplyRequest {
             expected: Precondition::Absent,
-            ..ApplyRequest::new(Tuning::NAME, name, json!(spec))
+            ..requests::search::apply_request(name, &spec)
         })
     }
 }

@@ -221,32 +221,6 @@ impl<'a> AutoMlRequest<'a> {
         self.job_config["DataSplitConfig"]["ValidationFraction"].as_f64()
     }
 
-    /// Returns the settings in the request that have no effect here.
-    fn ignored_settings(&self) -> Vec<&'static str> {
-        let config = &self.config;
-        let security = &self.job_config["SecurityConfig"];
-        let if_forecast = |section| if self.is_forecast { section } else { &Value::Null };
-        let settings = [
-            (if_forecast(self.job_config), "DataSplitConfig"),
-            (if_forecast(config), "FeatureSpecificationS3Uri"),
-            (&config["CompletionCriteria"], "MaxRuntimePerTrainingJobInSeconds"),
-            (config, "HolidayConfig"),
-            (config, "Transformations"),
-            (self.request, "AutoMLComputeConfig"),
-            (&self.request["OutputDataConfig"], "KmsKeyId"),
-            (security, "EnableInterContainerTrafficEncryption"),
-            (security, "VolumeKmsKeyId"),
-            (security, "VpcConfig"),
-        ];
-
-        let is_used = |value: &Value| !value.is_null() && *value != false && *value != "";
-        settings
-            .into_iter()
-            .filter(|(section, name)| is_used(&section[*name]))
-            .map(|(_, name)| name)
-            .collect()
-    }
-
     fn hyperparameters(&self) -> Result<BTreeMap<&'static str, String>> {
         let config = &self.config;
         let criteria = self.completion_criteria();
@@ -362,13 +336,6 @@ pub(crate) async fn build_workload(
     )
     .await?;
     if let WorkloadSpec::Command(command) = &mut spec {
-        let notes = command
-            .note
-            .take()
-            .into_iter()
-            .chain(jobs::format_ignored_note(&automl_request.ignored_settings()));
-        command.note = notes.reduce(|combined, note| format!("{combined}; {note}"));
-
         // Publish the output folder as individual objects rather than an archive, because user
         // scripts fetch the notebooks and reports one by one.
         command
@@ -440,7 +407,6 @@ mod tests {
                 [&channels[0]["ChannelName"], &channels[1]["ChannelName"]],
                 ["test", "train"]
             );
-            assert_eq!(automl_request.ignored_settings(), ["MaxRuntimePerTrainingJobInSeconds"]);
             assert!(automl_request.is_tuning());
         }
     }

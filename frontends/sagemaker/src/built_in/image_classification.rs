@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use api::JobSpec;
+use api::ignored::IgnoredSetting;
 use api::job::DEFAULT_LANES;
 use api::schema::{
     AlgorithmSchema, Engine, HyperparameterValue, choice, float, ignored, integer, text,
@@ -77,10 +78,10 @@ fn sagemaker_schema() -> AlgorithmSchema {
 }
 
 /// Sets the hyperparameters, batch size and epoch limit of a job that already has the request's
-/// channels. Returns notes for the job's log.
-pub(super) fn translate(request: &Json, spec: &mut JobSpec) -> Result<Vec<String>> {
+/// channels.
+pub(super) fn translate(request: &Json, spec: &mut JobSpec) -> Result<()> {
     let schema = sagemaker_schema();
-    // Unknown hyperparameters are only logged, for compatibility with scripts written for older
+    // Unknown hyperparameters are only reported, for compatibility with scripts written for older
     // releases.
     let (known_values, unknown_values): (BTreeMap<_, _>, BTreeMap<_, _>) =
         values::parse_hyperparameters(&schema, request)
@@ -126,12 +127,15 @@ pub(super) fn translate(request: &Json, spec: &mut JobSpec) -> Result<Vec<String
     spec.batch.lanes = at_least_one(DEFAULT_LANES.min(1 << batch_size.trailing_zeros()));
     spec.stop.max_epochs = get_integer("epochs").map(i64::unsigned_abs);
 
-    let mut unused_names: Vec<&str> = unknown_values.keys().map(String::as_str).collect();
-    unused_names
-        .extend(IGNORED_HYPERPARAMETERS.into_iter().filter(|it| resolved_values.contains_key(*it)));
-    let unused_note = (!unused_names.is_empty())
-        .then(|| format!("these hyperparameters have no effect here: {}", unused_names.join(", ")));
-    Ok(unused_note.into_iter().chain(select_channels(request, spec)?).collect())
+    let unknown = unknown_values.keys().map(|name| {
+        let name = crate::sizes::truncate_for_display(name).replace(char::is_control, " ");
+        IgnoredSetting::new(name, "`image-classification` has no such hyperparameter")
+    });
+    let unused = IGNORED_HYPERPARAMETERS.into_iter().filter(|it| resolved_values.contains_key(*it));
+    let unused = unused.map(|name| IgnoredSetting::new(name, "Cohort's image network lacks it"));
+    spec.origin.ignored_settings.extend(unknown.chain(unused));
+
+    select_channels(request, spec)
 }
 
 /// Returns the longer side of a shape such as `3,224,224`, or 0 if `shape` is empty.
@@ -146,9 +150,8 @@ fn longest_side(shape: &str) -> Result<i64> {
     }
 }
 
-/// Validates the channels and removes those that training does not read. Returns a note that lists
-/// the removed channels, if any.
-fn select_channels(request: &Json, spec: &mut JobSpec) -> Result<Option<String>> {
+/// Validates the channels and removes those that training does not read, which are reported.
+fn select_channels(request: &Json, spec: &mut JobSpec) -> Result<()> {
     let mut manifest_channels = Vec::new();
     for channel in input_channels(request).filter(|it| manifest_content_type(it).is_some()) {
         check_image_attributes(channel)?;
@@ -187,16 +190,14 @@ fn select_channels(request: &Json, spec: &mut JobSpec) -> Result<Option<String>>
         _ => false,
     };
 
-    let unused_channels: Vec<String> =
-        spec.channels.keys().filter(|it| !is_channel_used(it)).cloned().collect();
+    let reason =
+        "images are read from train with train_lst, and from validation with validation_lst";
+    let unused_channels = spec.channels.keys().filter(|name| !is_channel_used(name));
+    let reports =
+        unused_channels.map(|name| IgnoredSetting::new(format!("InputDataConfig[{name}]"), reason));
+    spec.origin.ignored_settings.extend(reports);
     spec.channels.retain(|name, _| is_channel_used(name));
-    Ok((!unused_channels.is_empty()).then(|| {
-        format!(
-            "these channels are not used: {} (images are read from train with train_lst, and from validation with \
-             validation_lst)",
-            unused_channels.join(", ")
-        )
-    }))
+    Ok(())
 }
 
 /// Returns the names and patterns in `MetricDefinitions`, if `spec` is a native image

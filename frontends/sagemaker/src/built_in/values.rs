@@ -14,7 +14,7 @@ const GENERIC_CONTENT_TYPES: [&str; 5] =
     ["", "auto", "text/plain", "application/octet-stream", "binary/octet-stream"];
 
 /// Returns a request's hyperparameters, except those added by the SDK and tuning jobs.
-pub(super) fn user_hyperparameters(request: &Json) -> impl Iterator<Item = (&str, &str)> {
+fn user_hyperparameters(request: &Json) -> impl Iterator<Item = (&str, &str)> {
     let entries = request["HyperParameters"].as_object().into_iter().flatten();
     let entries = entries.filter_map(|(name, value)| Some((name.as_str(), value.as_str()?)));
     entries.filter(|(name, _)| {
@@ -23,7 +23,7 @@ pub(super) fn user_hyperparameters(request: &Json) -> impl Iterator<Item = (&str
 }
 
 /// Returns whether a hyperparameter configures the internals of AWS's images, such as `_kvstore`.
-pub(super) fn is_container_setting(schema: &AlgorithmSchema, name: &str) -> bool {
+fn is_container_setting(schema: &AlgorithmSchema, name: &str) -> bool {
     name.starts_with('_') && schema.hyperparameters.iter().all(|definition| definition.name != name)
 }
 

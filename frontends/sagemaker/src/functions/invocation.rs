@@ -57,7 +57,9 @@ fn build_command_spec(
         secrets: jobs::sealed_api_variables(api, caller),
         ..CommandSpec::from_module(name, FUNCTION_MODULE, [function.id.as_str()])
     };
-    Ok(command.into())
+    let mut spec = WorkloadSpec::from(command);
+    spec.add_ignored_settings(function.ignored_settings.clone());
+    Ok(spec)
 }
 
 /// Builds the workload spec for a Lambda pipeline step.

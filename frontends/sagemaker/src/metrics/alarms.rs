@@ -97,6 +97,17 @@ pub(super) async fn handle_operation(
                 alarms.iter().map(|it| describe_alarm(caller, it)).collect(),
             );
         }
+        "ListTagsForResource" => {
+            let alarm = find_alarm_by_arn(api, get_str(request, "ResourceARN")).await?;
+            return Ok(json!({ "Tags": crate::tags::to_json(&alarm.tags) }));
+        }
+        "TagResource" | "UntagResource" => {
+            let alarm = find_alarm_by_arn(api, get_str(request, "ResourceARN")).await?;
+            let removed_keys = string_items(&request["TagKeys"]);
+            api.client
+                .tag(Alarm::NAME, &alarm.id, values::parse_tags(request), removed_keys)
+                .await?;
+        }
         "DescribeAlarmHistory" => {
             return describe_history(request, &list_alarms(api, request).await?);
         }
@@ -118,6 +129,12 @@ fn alarm_not_found(name: &str) -> ApiError {
 
 async fn find_alarm(api: &ApiContext, name: &str) -> Result<Option<AlarmRecord>> {
     Ok(api.client.record::<Alarm>(name_from_title(name).as_str()).await.optional()?)
+}
+
+async fn find_alarm_by_arn(api: &ApiContext, arn: &str) -> Result<AlarmRecord> {
+    let not_found = || ApiError { kind: "ResourceNotFoundException", ..alarm_not_found(arn) };
+    let (_, name) = arn.split_once(":alarm:").ok_or_else(not_found)?;
+    find_alarm(api, name).await?.ok_or_else(not_found)
 }
 
 /// Lists alarms sorted by name. Queries for composite alarms return nothing, because these are not
@@ -352,6 +369,8 @@ fn describe_history(request: &Value, alarms: &[AlarmRecord]) -> Result<Value> {
     history_items.retain(|(time_ms, item)| {
         time_range.contains(&(*time_ms as f64))
             && (kind.is_null() || *kind == item["HistoryItemType"])
+            // An alarm on one metric has no contributors.
+            && request["AlarmContributorId"].is_null()
     });
 
     history_items.sort_by_key(|(time_ms, _)| *time_ms);

@@ -48,16 +48,16 @@ const DEFAULT_RETRIES: u32 = 5;
 
 /// A translated definition, plus the SageMaker settings that the engine does not use.
 #[derive(Debug, Default)]
-pub(super) struct TranslatedPipeline {
-    pub(super) definition: PipelineDefinition,
+pub(crate) struct TranslatedPipeline {
+    pub(crate) definition: PipelineDefinition,
     /// The definition's `PipelineExperimentConfig`.
     pub(super) experiment_config: Value,
     /// The `SqsQueueUrl` of each callback.
-    pub(super) queue_urls: Map<String, Value>,
+    pub(crate) queue_urls: Map<String, Value>,
 }
 
 /// Parses and validates a definition. `custom_instance_types` comes from cluster.toml.
-pub(super) fn translate(
+pub(crate) fn translate(
     custom_instance_types: &BTreeMap<String, InstanceSize>,
     definition_json: &str,
 ) -> Result<TranslatedPipeline> {

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::str::FromStr;
 
 use api::display::truncate;
+use api::ignored::IgnoredSetting;
 use api::records::{Phase, Workload};
 use api::rules::{Rule, RuleCheck, RuleState, Rules};
 use api::spec::WorkloadSpec;
@@ -70,12 +71,24 @@ pub(crate) fn from_request(request: &Value) -> Rules {
     parse_rules(request).into_iter().filter_map(|it| Some((it.name, it.rule.ok()?.0))).collect()
 }
 
-/// Returns a log note that lists the unsupported rules.
-pub(crate) fn unsupported_rules_note(request: &Value) -> Option<String> {
-    let unsupported_rules = parse_rules(request).into_iter().filter(|it| it.rule.is_err());
-    let unsupported_rules: Vec<String> = unsupported_rules.map(|it| it.name).collect();
-    (!unsupported_rules.is_empty())
-        .then(|| format!("these rules cannot be evaluated: {}", unsupported_rules.join(", ")))
+/// Returns the rules that cannot be evaluated, and the rules' parameters that have no effect.
+pub(crate) fn ignored_settings(request: &Value) -> Vec<IgnoredSetting> {
+    let mut settings = Vec::new();
+    for RequestedRule { status_field, name, rule, .. } in parse_rules(request) {
+        let config_field = status_field.replace("EvaluationStatuses", "Configurations");
+        let path = format!("{config_field}[{name}]");
+        let printable =
+            |text: &str| truncate(&text.replace(char::is_control, " "), MAX_DETAILS_CHARS);
+        match rule {
+            Err(reason) => settings.push(IgnoredSetting::new(path, printable(&reason))),
+            Ok((_, parameters)) if parameters.is_empty() => {}
+            Ok((_, parameters)) => {
+                let reason = format!("the rule is evaluated without {}", parameters.join(", "));
+                settings.push(IgnoredSetting::new(path + ".RuleParameters", printable(&reason)));
+            }
+        }
+    }
+    settings
 }
 
 /// The rule parameters that have not been consumed yet.

@@ -151,6 +151,10 @@ fn parse_definition(
         let fields = ["InstanceType", "InstanceCount", "VolumeSizeInGB"].into_iter();
         let fields = fields.filter_map(|field| Some((field, first_config.get(field)?.clone())));
         arguments["ResourceConfig"] = fields.collect();
+        // Each trial reports that the key is not used.
+        if let Some(key) = resource_config.get("VolumeKmsKeyId") {
+            arguments["ResourceConfig"]["VolumeKmsKeyId"] = key.clone();
+        }
     }
 
     define_objective(api, &mut arguments, metric).map_err(invalid_definition)?;

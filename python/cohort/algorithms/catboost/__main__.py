@@ -51,7 +51,9 @@ def build_params(job: Job, problem: trees.TabularProblem) -> dict[str, Any]:
     for name in (name for name, is_unused in is_unused_by_name.items() if is_unused):
         params.pop(name, None)
         if name in job.user_set_names:
-            job.log(f"hyperparameter `{name}` has no effect with these labels and settings")
+            job.log(
+                f"warning: hyperparameter `{name}` has no effect with these labels and settings"
+            )
 
     if params.get("early_stopping_rounds", 1) < 1:
         del params["early_stopping_rounds"]

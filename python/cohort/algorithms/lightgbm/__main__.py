@@ -73,7 +73,9 @@ def build_params(job: Job, class_count: int, metrics: list[str]) -> dict[str, An
     for name in (name for name, is_unused in is_unused_by_name.items() if is_unused):
         params.pop(name, None)
         if name in job.user_set_names:
-            job.log(f"hyperparameter `{name}` has no effect with these labels and settings")
+            job.log(
+                f"warning: hyperparameter `{name}` has no effect with these labels and settings"
+            )
 
     # Without this, LightGBM picks row-wise or column-wise histograms by timing both.
     params |= {"deterministic": True, "force_col_wise": True}

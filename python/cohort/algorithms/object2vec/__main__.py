@@ -31,7 +31,9 @@ def inherit_encoder_settings(job: Job) -> None:
         enc1_key = f"enc1_{key}"
         enc0_value = settings[f"enc0_{key}"]
         if enc1_key in job.user_set_names and settings[enc1_key] not in (enc0_value, "enc0"):
-            job.log(f"hyperparameter `{enc1_key}` has no effect, because enc1_network is enc0")
+            job.log(
+                f"warning: hyperparameter `{enc1_key}` has no effect, because enc1_network is enc0"
+            )
         settings[enc1_key] = enc0_value
 
 

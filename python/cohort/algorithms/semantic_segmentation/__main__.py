@@ -31,7 +31,9 @@ class SegmentationTask(training.Task):
         settings = job.settings
         names = dict[int, str]()
         if settings["lr_scheduler"] != "step" and settings["lr_scheduler_step"]:
-            job.log("hyperparameter `lr_scheduler_step` has no effect unless lr_scheduler is step")
+            job.log(
+                "warning: hyperparameter `lr_scheduler_step` has no effect unless lr_scheduler is step"
+            )
             settings["lr_scheduler_step"] = ""
         elif settings["lr_scheduler"] == "step" and not settings["lr_scheduler_step"]:
             raise DataError("lr_scheduler is step, which needs lr_scheduler_step, such as 10,20")

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::path::{Component, Path, PathBuf};
 
 use api::config::StoreSection;
+use api::ignored::IgnoredSetting;
 use api::records::WorkerView;
 use api::spec::buckets::is_object_uri;
 use api::spec::command::CommandSpec;
@@ -126,6 +127,8 @@ pub(super) struct ValidatedPipeline {
     commands: BTreeMap<String, Vec<PendingCommand>>,
     /// The names of the `train` steps, which use all workers.
     training_steps: Vec<String>,
+    /// The keys of the steps that have no effect.
+    pub(super) ignored_settings: Vec<IgnoredSetting>,
 }
 
 /// Reads and validates a pipeline file. Paths in the file are relative to its folder.
@@ -214,8 +217,10 @@ async fn build_pipeline(
 
     let mut commands = BTreeMap::new();
     let mut training_steps = Vec::new();
+    let mut ignored_settings = Vec::new();
     for (name, keys) in steps {
         training_steps.extend(keys.contains_key("train").then(|| name.clone()));
+        let written_keys = Vec::from_iter(keys.keys().cloned());
         let parsed_step =
             parse_step(global, &name, keys, folder, file.cache, &definition.parameters).await;
         let (step, pending_commands) =
@@ -224,6 +229,7 @@ async fn build_pipeline(
             let path = crate::output::sanitize(path);
             eprintln!("warning: step `{name}` reads `{path}`, which does not exist here yet");
         }
+        ignored_settings.extend(super::ignored::of_step(&step, &written_keys));
         definition.steps.push(step);
         commands.insert(name, pending_commands);
     }
@@ -246,7 +252,14 @@ async fn build_pipeline(
 
     let mut spec = PipelineSpec { definition, description: file.description, ..Default::default() };
     pipeline::check(&mut spec).map_err(CliError::usage)?;
-    Ok(ValidatedPipeline { name, spec, folder: folder.to_owned(), commands, training_steps })
+    Ok(ValidatedPipeline {
+        name,
+        spec,
+        folder: folder.to_owned(),
+        commands,
+        training_steps,
+        ignored_settings,
+    })
 }
 
 /// Parses declarations of the form `NAME = DEFAULT` or
@@ -539,7 +552,7 @@ impl ValidatedPipeline {
 
                 command["source"] = json!(uploaded_sources[&image]);
                 if git.is_some() {
-                    command["origin"] = json!({ "git": git });
+                    command["origin"]["git"] = json!(git);
                 }
             }
         }

@@ -92,7 +92,7 @@ pub(super) async fn build_action(
     let (child, pending) = build_child(global, kind, keys.clone())
         .await
         .map_err(|error| error.map_message(|text| markers.restore_placeholders(text)))?;
-    let baseline = json!(child);
+    let baseline = without_reports(&child);
     let mut template = json!(child);
     markers.expand_markers(&mut template).map_err(CliError::usage)?;
 
@@ -110,7 +110,7 @@ pub(super) async fn build_action(
             let mut keys = keys.clone();
             set_number(&mut keys, path, &probe_value);
             if let Ok((probed, _)) = build_child(global, kind, keys).await {
-                let probed = json!(probed);
+                let probed = without_reports(&probed);
                 is_placed = baseline != probed
                     && place_expression(
                         &mut template,
@@ -139,6 +139,27 @@ pub(super) async fn build_action(
     // The models, endpoints and monitors of these steps are not owned by the run.
     let is_unowned = matches!(kind, "combine" | "register" | "approve" | "deploy" | "monitor");
     Ok((StepAction::Start { kind: child.kind().to_owned(), child: template, is_unowned }, pending))
+}
+
+/// Returns a child's JSON without its lists of ignored settings, which a number can change too.
+fn without_reports(child: &ChildSpec) -> Value {
+    fn strip(value: &mut Value) {
+        match value {
+            Value::Array(items) => items.iter_mut().for_each(strip),
+            Value::Object(members) => {
+                members.retain(|name, member| {
+                    let is_origin = name == "origin" && member.is_object();
+                    !is_origin && name != "ignored_settings"
+                });
+                members.values_mut().for_each(strip);
+            }
+            _ => {}
+        }
+    }
+
+    let mut json = json!(child);
+    strip(&mut json);
+    json
 }
 
 /// Replaces MLflow model URIs with names that the leader can resolve.

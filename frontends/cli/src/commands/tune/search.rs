@@ -10,10 +10,9 @@ use api::space::SearchSpace;
 use api::spec::WorkloadSpec;
 use api::spec::command::{CommandSpec, FolderIsolation};
 use api::{Name, Secret};
-use coordinator_core::kinds::Kind;
 use coordinator_core::kinds::tuning::{
-    self, CompletionCriteria, HyperbandResource, TrialDefinition, TrialTemplate, Tuning,
-    TuningSpec, WarmStart,
+    self, CompletionCriteria, HyperbandResource, TrialDefinition, TrialTemplate, TuningSpec,
+    WarmStart,
 };
 use requests::search::{DEFAULT_OBJECTIVE, default_trials};
 use serde_json::{Value, json};
@@ -126,7 +125,7 @@ impl SearchPlan {
         (
             ApplyRequest {
                 tags: self.tags,
-                ..ApplyRequest::new(Tuning::NAME, self.name, json!(self.spec))
+                ..requests::search::apply_request(self.name, &self.spec)
             },
             self.run_options,
         )
@@ -176,7 +175,7 @@ impl SearchPlan {
             }
         }
 
-        let apply = ApplyRequest::new(Tuning::NAME, self.name.clone(), json!(spec));
+        let apply = requests::search::apply_request(self.name.clone(), &spec);
         Ok(ApplyRequest { expected: Precondition::Absent, tags: self.tags.clone(), ..apply })
     }
 }
