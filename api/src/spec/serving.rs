@@ -57,6 +57,12 @@ pub struct ServingOptions {
     /// The hosts on which the replicas may run.
     #[serde(skip_serializing_if = "HostSelector::matches_any_host")]
     pub hosts: HostSelector,
+    /// Whether the model's programs are cut off from the network, whatever the model itself says.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub network_isolation: bool,
+    /// If set, responses include an explanation of each prediction.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub explainer: Option<Box<super::explainer::ExplainerConfig>>,
 }
 
 impl ServingOptions {

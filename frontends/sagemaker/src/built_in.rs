@@ -73,10 +73,9 @@ pub(crate) async fn build_job(
         spec.channels.insert(name.to_owned(), Channel { content_type, ..Channel::new(uri) });
     }
 
-    let instance_count = request["ResourceConfig"]["InstanceCount"].as_u64().unwrap_or(1);
-    let instance_count = u32::try_from(instance_count).unwrap_or(u32::MAX);
+    let instance_count = instances::job_instance_count(&request["ResourceConfig"])?.get();
     match schema.engine {
-        Engine::Network => notes.extend(image_classification::translate(request, &mut spec)?),
+        Engine::Network => image_classification::translate(request, &mut spec)?,
         _ => {
             spec.hyperparameters = values::parse_hyperparameters(schema, request);
             // Lanes are the fixed parts that a batch is split into. Each rank needs at least one.
@@ -108,11 +107,6 @@ pub(crate) async fn build_job(
         }
     }
 
-    notes.extend(
-        ignored_settings_note(schema, request)
-            .into_iter()
-            .chain(rules::unsupported_rules_note(request)),
-    );
     let note = notes.into_iter().reduce(|combined, next_note| format!("{combined}; {next_note}"));
     let sagemaker_request = SageMakerRequest {
         selections: sources.selections,
@@ -136,6 +130,7 @@ pub(crate) async fn build_job(
     }
 
     spec.resolve(schema).and_then(|()| spec.validate()).map_err(validation_error)?;
+    api::ignored::job::refresh(&mut spec, schema, &[]);
     Ok(spec)
 }
 
@@ -167,34 +162,4 @@ fn reject_unsupported(schema: &AlgorithmSchema, request: &Value) -> Result<()> {
         ("InstanceGroups", request["ResourceConfig"]["InstanceGroups"][0].is_object()),
         ("FileSystemDataSource", any_source(&|source| source["FileSystemDataSource"].is_object())),
     ])
-}
-
-/// Returns a note that lists the settings that are ignored without affecting the result.
-fn ignored_settings_note(schema: &AlgorithmSchema, request: &Value) -> Option<String> {
-    let mut names = jobs::ignored_settings(request);
-    let definitions_json = request["AlgorithmSpecification"]["MetricDefinitions"].as_array();
-    // For the native neural network, metric definitions are matched against its log, so they are
-    // not ignored.
-    let definitions_json = definitions_json.filter(|_| schema.engine != Engine::Network);
-    let is_unknown_metric =
-        |it: &Value| schema.metrics.iter().all(|metric| it["Name"] != *metric.name);
-
-    let other_settings = [
-        ("CheckpointConfig", request["CheckpointConfig"].is_object()),
-        (
-            "Environment",
-            request["Environment"].as_object().is_some_and(|variables| !variables.is_empty()),
-        ),
-        (
-            "MetricDefinitions",
-            definitions_json.is_some_and(|entries| entries.iter().any(is_unknown_metric)),
-        ),
-    ];
-    names.extend(other_settings.into_iter().filter(|(_, is_used)| *is_used).map(|(name, _)| name));
-    names.extend(
-        values::user_hyperparameters(request)
-            .map(|(name, _)| name)
-            .filter(|name| values::is_container_setting(schema, name)),
-    );
-    jobs::format_ignored_note(&names)
 }

@@ -14,7 +14,7 @@ use crate::context::{ApiCaller, ApiContext, OperationCall};
 use crate::error::{ApiError, Result};
 use crate::resources::{self, ApiResource, TagLookup, VALIDATION_ERROR, without_tags};
 use crate::values::{self, get_str, to_record_name};
-use crate::{endpoints, models};
+use crate::{endpoints, instances, models};
 
 /// The operations that [`handle_operation`] supports.
 pub(crate) const OPERATIONS: [&str; 4] = [
@@ -69,9 +69,8 @@ pub(crate) async fn build_create_request(
 ) -> Result<ApplyRequest> {
     validate(request)?;
     endpoints::rollout::check_shadow(request)?;
-    for name in
-        endpoints::rollout::all_variants(request).iter().filter_map(|it| it["ModelName"].as_str())
-    {
+    let variants = endpoints::rollout::all_variants(request);
+    for name in variants.into_iter().filter_map(instances::variant_model_name) {
         models::find_model(api, caller, name).await?;
     }
 

@@ -5,6 +5,7 @@
 
 pub(crate) mod asynchronous;
 pub(crate) mod capture;
+mod explainer;
 pub(crate) mod rollout;
 pub(crate) mod serverless;
 
@@ -160,6 +161,8 @@ async fn build_deployment(
     let name = get_str(request, "EndpointConfigName");
     let config = configs::find(api, caller, name).await?.spec.request;
 
+    let network_isolation = config["EnableNetworkIsolation"] == true;
+
     let mut variants = Vec::new();
     let mut pools = Vec::new();
     let mut extra_seconds = 0;
@@ -170,12 +173,14 @@ async fn build_deployment(
         let ping_seconds =
             variant_config[HEALTH_CHECK_TIMEOUT.0].as_u64().or(Some(HEALTH_CHECK_TIMEOUT.1));
         // A variant without a model is a pool of instances for inference components.
-        let Some(model) = variant_config["ModelName"].as_str() else {
+        let Some(model) = instances::variant_model_name(variant_config) else {
             pools.push(ComponentPool {
                 name: name.to_owned(),
                 instances: replicas,
                 instance,
+                fallback_instances: instances::fallbacks(api, variant_config),
                 ping_seconds,
+                network_isolation,
             });
             continue;
         };
@@ -200,11 +205,15 @@ async fn build_deployment(
     variants.iter_mut().zip(variant_configs).for_each(|(it, variant_config)| {
         it.serving.serverless = serverless::from_variant(variant_config)
     });
-    variants
-        .iter_mut()
-        .for_each(|it| it.serving.asynchronous = asynchronous::parse_settings(&config));
+
     let capture = capture::from_config(api, &config)?;
-    variants.iter_mut().for_each(|variant| variant.serving.capture.clone_from(&capture));
+    let explainer = explainer::from_config(api, &config).await?;
+    for variant in &mut variants {
+        variant.serving.asynchronous = asynchronous::parse_settings(&config);
+        variant.serving.capture.clone_from(&capture);
+        variant.serving.explainer.clone_from(&explainer);
+        variant.serving.network_isolation = network_isolation;
+    }
 
     let limit_seconds = Some(BASE_CHANGE_TIMEOUT_SECONDS.saturating_add(extra_seconds));
     // `all_variants` lists the shadow variant last.
@@ -355,6 +364,11 @@ async fn describe(api: &ApiContext, caller: &ApiCaller, name: &str) -> Result<Va
         let reason: String = failure.chars().take(MAX_FAILURE_REASON_CHARS).collect();
         response.insert("FailureReason".into(), reason.into());
     }
+
+    let config = find_current_config(api, caller, &endpoint).await?;
+    if status.routed_variants().iter().any(|variant| variant.spec.serving.explainer.is_some()) {
+        response.extend(explainer::describe(&config));
+    }
     response.extend(capture::describe(&endpoint));
     response.extend(asynchronous::describe(api, caller, &endpoint));
     response.extend(rollout::describe(api, &endpoint).await?);
@@ -389,8 +403,39 @@ async fn describe(api: &ApiContext, caller: &ApiCaller, name: &str) -> Result<Va
     variants.extend(endpoint.spec.deployment.pools.iter().map(|ComponentPool { name, instances, .. }| {
         json!({ "VariantName": name, "CurrentInstanceCount": instances, "DesiredInstanceCount": instances })
     }));
+    describe_instance_pools(&config, &mut variants);
     if !variants.is_empty() {
         response.insert("ProductionVariants".into(), variants.into());
     }
     Ok(response.into())
+}
+
+/// Returns the request that created an endpoint's configuration, or `null` if there is none.
+async fn find_current_config(
+    api: &ApiContext,
+    caller: &ApiCaller,
+    endpoint: &EndpointRecord,
+) -> Result<Value> {
+    let Some(name) = config_name(endpoint) else { return Ok(Value::Null) };
+    match configs::find(api, caller, name).await {
+        Ok(config) => Ok(config.spec.request),
+        Err(error) if error.is_temporary() => Err(error),
+        // The configuration may have been deleted.
+        Err(_) => Ok(Value::Null),
+    }
+}
+
+/// Adds the chosen pool to the summary of each variant that was configured with `InstancePools`.
+fn describe_instance_pools(config: &Value, summaries: &mut [Value]) {
+    for variant_config in values::array_items(&config["ProductionVariants"]) {
+        let has_same_name = |it: &&mut Value| it["VariantName"] == variant_config["VariantName"];
+        if variant_config[instances::POOLS_FIELD].is_array()
+            && let Some(summary) = summaries.iter_mut().find(has_same_name)
+        {
+            summary[instances::POOLS_FIELD] = json!([{
+                "InstanceType": instances::selected_type_name(variant_config),
+                "CurrentInstanceCount": summary["CurrentInstanceCount"],
+            }]);
+        }
+    }
 }

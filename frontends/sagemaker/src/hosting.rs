@@ -1,6 +1,7 @@
 //! Imports models created through the SageMaker API: copies their files into the cluster's store
 //! and builds the command that serves them.
 
+mod model_data;
 mod text_generation;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,7 +14,9 @@ use api::protocol::offload::TaskError;
 use api::spec::buckets::is_object_uri;
 use api::spec::command::CommandSpec;
 use api::spec::model::{ChainContainer, ContainerChain};
-use coordinator_core::kinds::model::{ImportInput, ImportOutput, ModelFiles, SageMakerSource};
+use coordinator_core::kinds::model::{
+    ImportInput, ImportOutput, ModelFiles, SageMakerSource, isolate_program,
+};
 use coordinator_core::permissions::is_built_in;
 use serde_json::Value;
 use store::{FileTree, Store, import_weights, keys};
@@ -25,6 +28,7 @@ use crate::error::{ApiError, Result};
 use crate::images::Algorithm;
 use crate::values::{get_str, reject_if_used, to_record_name};
 use crate::{images, jumpstart, packages};
+pub(crate) use model_data::check_etags;
 pub(crate) use text_generation::{
     validate_added_variable, validate_container as check_text_generation,
 };
@@ -58,7 +62,13 @@ pub async fn import_model(
     input: ImportInput,
 ) -> Result<ImportOutput, TaskError> {
     fs::create_dir_all(&options.staging_dir).map_err(ApiError::from)?;
-    Ok(import_containers(&options, input).await?)
+
+    // The second check notices an object that was replaced during the import.
+    let request = input.source.request.clone();
+    check_etags(&options.buckets, &request).await?;
+    let output = import_containers(&options, input).await?;
+    check_etags(&options.buckets, &request).await?;
+    Ok(output)
 }
 
 /// Returns a fingerprint of the data and code that a `CreateModel` request refers to, or `None` if
@@ -70,7 +80,8 @@ pub(crate) async fn fingerprint_sources(
     crate::fingerprint::compute(buckets, &all_source_uris(request)?).await
 }
 
-/// Returns the fingerprint of the model's data and code, or an error if they do not exist.
+/// Returns the fingerprint of the model's data and code, or an error if they do not exist or have
+/// another ETag than the request expects.
 pub(crate) async fn require_fingerprint(
     buckets: &BucketBackend,
     request: &Value,
@@ -78,7 +89,10 @@ pub(crate) async fn require_fingerprint(
     let uris = all_source_uris(request)?;
     let missing_data =
         || ApiError::validation(format!("Could not find model data at {}.", uris.join(" or ")));
-    fingerprint_sources(buckets, request).await?.ok_or_else(missing_data)
+    let fingerprint = fingerprint_sources(buckets, request).await?.ok_or_else(missing_data)?;
+
+    check_etags(buckets, request).await?;
+    Ok(fingerprint)
 }
 
 /// Rejects empty model data, such as the output of a job that was stopped before it saved its
@@ -97,7 +111,7 @@ pub(crate) async fn reject_empty_data(options: &ApiOptions, container: &Value) -
         [archive] if archive.bytes <= MAX_EMPTY_ARCHIVE_BYTES => {
             fs::create_dir_all(&options.staging_dir)?;
             let folder = tempfile::tempdir_in(&options.staging_dir)?;
-            download_and_unpack(options, uri, folder.path()).await.is_ok()
+            model_data::download(options, container, uri, folder.path()).await.is_ok()
                 && FileTree::scan_folder(folder.path())?.total_bytes() == 0
         }
         _ => false,
@@ -167,17 +181,16 @@ async fn import_containers(
     let model_containers = parse_containers(&request)?;
     let is_direct = is_direct_mode(&request);
     let model_containers = remove_placeholders(model_containers, is_direct)?;
-    let is_isolated = request["EnableNetworkIsolation"] == true;
+    let isolate_if_requested = |container: &Value, files: &mut ModelFiles| {
+        if request["EnableNetworkIsolation"] == true {
+            files.artifact.programs_mut().for_each(|program| isolate_program(container, program));
+        }
+    };
+
     if let ([single_container], false) = (&model_containers[..], is_direct) {
-        let files = import_container(
-            options,
-            &name,
-            single_container,
-            is_isolated,
-            has_plain_handlers,
-            key,
-        )
-        .await?;
+        let mut files =
+            import_container(options, &name, single_container, has_plain_handlers, key).await?;
+        isolate_if_requested(single_container, &mut files);
         return Ok(ImportOutput { files, fingerprint });
     }
 
@@ -185,12 +198,13 @@ async fn import_containers(
     for (index, container) in model_containers.into_iter().enumerate() {
         let container_name = container_hostname(container, index);
         let key = ContainerChain::container_key(&key, index);
-        let files =
-            import_container(options, &name, container, is_isolated, has_plain_handlers, key).await;
-        let files = files.map_err(|error| ApiError {
+        let files = import_container(options, &name, container, has_plain_handlers, key).await;
+        let mut files = files.map_err(|error| ApiError {
             message: format!("container `{container_name}`: {}", error.message),
             ..error
         })?;
+        isolate_if_requested(container, &mut files);
+
         chain.containers.push(ChainContainer {
             name: container_name,
             source_version: None,
@@ -211,7 +225,6 @@ async fn import_container(
     options: &ApiOptions,
     name: &Name,
     container: &Value,
-    network_isolation: bool,
     has_plain_handlers: bool,
     key: String,
 ) -> Result<ModelFiles> {
@@ -220,18 +233,10 @@ async fn import_container(
     let folder = tempfile::tempdir_in(&options.staging_dir)?;
     let [data, code_uri] = source_uris(container);
     if let Some(data) = data {
-        download_and_unpack(options, data, folder.path()).await?;
+        model_data::download(options, container, data, folder.path()).await?;
     }
 
     let container = &jumpstart::resolve_container(container, folder.path())?;
-    // Exempt catalog models from network isolation: they run no user code, and their replicas must
-    // reach the Hugging Face Hub.
-    let is_catalog_model = data.is_some_and(is_built_in)
-        && code_uri.is_none()
-        && images::find_environment(image).is_some()
-        && container["Environment"]["HF_TRUST_REMOTE_CODE"].is_null();
-    let network_isolation = network_isolation && !is_catalog_model;
-
     let mut environment: BTreeMap<String, String> =
         serde_json::from_value(container["Environment"].clone()).unwrap_or_default();
     if let Some(settings) = text_generation::TextGenerationSettings::from_container(container) {
@@ -316,7 +321,6 @@ async fn import_container(
     let script = environment.get(PROGRAM_VARIABLE).cloned().unwrap_or_default();
     let program = CommandSpec {
         environment,
-        network_isolation,
         ..images::build_command(image, runtime.as_ref(), name.clone(), Vec::new())
     };
 

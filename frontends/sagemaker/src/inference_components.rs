@@ -211,10 +211,13 @@ fn instance_for_copy(pool: &ComponentPool, requirements: &Value) -> Result<Optio
     let memory = ByteSize(megabytes.saturating_mul(1 << 20));
     let gpus = read_count("NumberOfAcceleratorDevicesRequired");
 
+    let fits = |InstanceType { size, .. }: &InstanceType| {
+        cpus <= size.cpus
+            && memory <= size.memory
+            && (gpus <= size.gpus || size.accelerator.is_some())
+    };
     if let Some(InstanceType { name, size }) = &pool.instance
-        && (cpus > size.cpus
-            || memory > size.memory
-            || (gpus > size.gpus && size.accelerator.is_none()))
+        && !pool.instance.iter().chain(&pool.fallback_instances).any(fits)
     {
         return Err(ApiError::validation(format!(
             "a copy needs {cpus} cores, {memory} and {gpus} accelerators, but {name} has {}, {} and {}: request fewer resources",
@@ -235,6 +238,7 @@ fn apply_specification(
     variant.instance = instance_for_copy(pool, &specification["ComputeResourceRequirements"])?;
     variant.ping_seconds =
         specification["StartupParameters"][HEALTH_CHECK_TIMEOUT.0].as_u64().or(pool.ping_seconds);
+    variant.serving.network_isolation = pool.network_isolation;
     Ok(())
 }
 

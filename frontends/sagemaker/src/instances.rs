@@ -1,13 +1,19 @@
 //! Maps instance type names to sizes. cluster.toml can add to or override SageMaker's types.
+//!
+//! A request may list several types in order of priority, for SageMaker to take the first that has
+//! capacity. Here a type is only a preference and never unavailable, so the first one is taken.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
+use std::num::NonZeroU32;
 use std::sync::LazyLock;
 
 use api::resources::{InstanceSize, InstanceType};
 use serde_json::Value;
 
 use crate::context::ApiContext;
+use crate::error::{ApiError, Result};
+use crate::values::array_items;
 
 type InstanceTypes = BTreeMap<String, InstanceSize>;
 
@@ -16,6 +22,11 @@ static SAGEMAKER_INSTANCE_TYPES: LazyLock<InstanceTypes> = LazyLock::new(|| {
 });
 
 const INSTANCE_TYPE_FIELD: &str = "InstanceType";
+const INSTANCE_COUNT_FIELD: &str = "InstanceCount";
+/// The field that lists a job's alternative types.
+const PREFERENCES_FIELD: &str = "InstancePreferences";
+/// The field that lists the alternative types of an endpoint's variant.
+pub(crate) const POOLS_FIELD: &str = "InstancePools";
 /// An instance type that is valid for every kind of job and endpoint.
 pub(crate) const UNIVERSAL_INSTANCE_TYPE: &str = "ml.m5.xlarge";
 
@@ -24,12 +35,72 @@ pub(crate) fn type_names() -> impl Iterator<Item = &'static str> {
     SAGEMAKER_INSTANCE_TYPES.keys().map(String::as_str)
 }
 
-/// Looks up the instance named by the `InstanceType` field in a section of a request.
+/// Returns the objects that name an instance type in a section of a request, highest priority first.
+fn alternatives(section: &Value) -> Vec<&Value> {
+    let mut pools = Vec::from_iter(array_items(&section[POOLS_FIELD]));
+    pools.sort_by_key(|pool| pool["Priority"].as_u64());
+
+    let preferences = array_items(&section[PREFERENCES_FIELD]);
+    let entries = [section].into_iter().chain(preferences).chain(pools);
+    entries.filter(|entry| entry[INSTANCE_TYPE_FIELD].is_string()).collect()
+}
+
+/// Looks up the instance type that a section of a request asks for.
 pub(crate) fn from_request(api: &ApiContext, section: &Value) -> Option<InstanceType> {
-    let name = section[INSTANCE_TYPE_FIELD].as_str()?;
+    look_up(api, alternatives(section).first()?)
+}
+
+/// Looks up the instance types that a section accepts besides that of [`from_request`].
+pub(crate) fn fallbacks(api: &ApiContext, section: &Value) -> Vec<InstanceType> {
+    alternatives(section).into_iter().skip(1).filter_map(|entry| look_up(api, entry)).collect()
+}
+
+fn look_up(api: &ApiContext, entry: &Value) -> Option<InstanceType> {
+    let name = entry[INSTANCE_TYPE_FIELD].as_str()?;
     let size =
         api.options.instance_types.get(name).or_else(|| SAGEMAKER_INSTANCE_TYPES.get(name))?;
     Some(InstanceType { name: name.to_owned(), size: size.clone() })
+}
+
+/// Returns the number of instances in a job's `ResourceConfig` or `ClusterConfig`.
+pub(crate) fn job_instance_count(section: &Value) -> Result<NonZeroU32> {
+    let job_count = section[INSTANCE_COUNT_FIELD].as_u64().filter(|count| *count > 0);
+    let preferred_count = section[PREFERENCES_FIELD][0][INSTANCE_COUNT_FIELD].as_u64();
+    if let (Some(job_count), Some(preferred_count)) = (job_count, preferred_count)
+        && job_count != preferred_count
+    {
+        return Err(ApiError::validation(format!(
+            "InstanceCount is {job_count} for the job, but {preferred_count} in \
+             {PREFERENCES_FIELD}: set it in only one of the two places."
+        )));
+    }
+
+    let count = job_count.or(preferred_count).unwrap_or(1);
+    Ok(NonZeroU32::new(u32::try_from(count).unwrap_or(u32::MAX)).unwrap_or(NonZeroU32::MIN))
+}
+
+/// Adds the chosen type and count to the description of a job that has `InstancePreferences`.
+pub(crate) fn describe_selection(section: &mut Value) {
+    if array_items(&section[PREFERENCES_FIELD]).is_empty() {
+        return;
+    }
+
+    let selected_type = selected_type_name(section).map(str::to_owned);
+    let selected_count = job_instance_count(section).map_or(1, NonZeroU32::get);
+    section["SelectedInstanceType"] = selected_type.into();
+    section["SelectedInstanceCount"] = selected_count.into();
+}
+
+/// Returns the name of the instance type that a section of a request gets.
+pub(crate) fn selected_type_name(section: &Value) -> Option<&str> {
+    alternatives(section).first().copied()?[INSTANCE_TYPE_FIELD].as_str()
+}
+
+/// Returns the model that a variant serves. Its chosen instance pool may override the variant's own.
+pub(crate) fn variant_model_name(variant_config: &Value) -> Option<&str> {
+    let own_model = variant_config["ModelName"].as_str()?;
+    let pool = alternatives(variant_config).first().copied().unwrap_or(&Value::Null);
+    Some(pool["ModelNameOverride"].as_str().unwrap_or(own_model))
 }
 
 /// Returns the smallest type in a family, such as `ml.m5.`, that has at least `bytes` of memory.
@@ -68,6 +139,18 @@ pub(crate) fn mask_custom_types<'a>(
     let section_paths = section_paths.chain(
         definition_suffixes.map(|suffix| format!("/TrainingJobDefinition{suffix}/ResourceConfig")),
     );
+
+    let with_alternatives = |section: String| {
+        let mut paths = Vec::new();
+        for field in [PREFERENCES_FIELD, POOLS_FIELD] {
+            let list_path = format!("{section}/{field}");
+            let entry_count = request.pointer(&list_path).map_or(0, |list| array_items(list).len());
+            paths.extend((0..entry_count).map(|index| format!("{list_path}/{index}")));
+        }
+        paths.push(section);
+        paths
+    };
+    let section_paths = section_paths.flat_map(with_alternatives);
 
     let mut masked_request = Cow::Borrowed(request);
     for path in section_paths.map(|section| format!("{section}/{INSTANCE_TYPE_FIELD}")) {

@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
+use api::ignored::IgnoredSetting;
 use api::protocol::query::{Condition, Operator, Query};
 use api::records::{KIND_JOB, Phase, Workload};
 use api::spec::WorkloadSpec;
@@ -229,10 +230,19 @@ pub(crate) async fn submit(api: &ApiContext, mut spec: WorkloadSpec, job_type: &
     if find_api_job(&api.for_name_check(), &name).await?.is_none() {
         let config = spec.sagemaker_request().map_or(&Value::Null, |it| &it["ExperimentConfig"]);
         let assignment = ExperimentAssignment::from_config(api, config).await?;
-        if let WorkloadSpec::Job(JobSpec { experiment, tags, .. })
-        | WorkloadSpec::Command(CommandSpec { experiment, tags, .. }) = &mut spec
+        if let WorkloadSpec::Job(JobSpec { experiment, tags, origin, .. })
+        | WorkloadSpec::Command(CommandSpec { experiment, tags, origin, .. }) = &mut spec
         {
-            experiment.clone_from(&assignment.experiment);
+            if experiment.is_some()
+                && assignment.experiment.is_some()
+                && *experiment != assignment.experiment
+            {
+                origin.ignored_settings.push(IgnoredSetting::new(
+                    "MlflowConfig.MlflowExperimentName",
+                    "a job has one experiment, and ExperimentConfig selects another",
+                ));
+            }
+            *experiment = assignment.experiment.clone().or(experiment.take());
             tags.extend(assignment.run.clone().map(|id| ("mlflow.parentRunId".to_owned(), id)));
         }
 
@@ -318,17 +328,4 @@ pub(crate) async fn store_folder(api: &ApiContext, folder: &Path) -> Result<Sour
     let store = api.store()?.for_project(&prefix);
     let tree = FileTree::scan_folder(folder)?;
     Ok(save_source(&store, folder, tree, |_| (), &mut |_| ()).await?)
-}
-
-/// Returns the request's settings that are ignored because they cannot change the result.
-pub(crate) fn ignored_settings(request: &Value) -> Vec<&str> {
-    let names = ["TensorBoardOutputConfig", "EnableInterContainerTrafficEncryption"];
-    let is_set = |name: &&str| request[name] == true || request[name].is_object();
-    names.into_iter().filter(is_set).collect()
-}
-
-/// Formats a log note that lists the ignored settings.
-pub(crate) fn format_ignored_note(settings: &[&str]) -> Option<String> {
-    (!settings.is_empty())
-        .then(|| format!("these settings have no effect here: {}", settings.join(", ")))
 }

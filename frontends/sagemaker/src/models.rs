@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 
 use api::caller::AuthMethod;
 use api::ids::ModelId;
+use api::ignored::IgnoredSettingsChange;
 use api::protocol::command::{ApplyRequest, Command, Precondition};
 use api::protocol::query::{Condition, Operator};
 use api::records::{DesiredState, KIND_MODEL};
@@ -85,8 +86,8 @@ pub(crate) async fn resolve_version(
     let record = find_model(api, caller, name).await?;
     if let Some(package) = record.spec.source.as_ref().and(record.spec.from.as_ref()) {
         // The model was created from a model package, so deploy that package. Fall back to the
-        // model's own version if the package was deleted, if the model adds environment variables,
-        // or if the model was rejected.
+        // model's own version if the package was deleted, if the model adds environment variables
+        // or network isolation, or if the model was rejected.
         let is_rejected = model::approval(&record) == Approval::Rejected;
         return match registry::find_package(api, caller, package).await {
             Ok(package) if model::state(&package) == model::state(&record) && !is_rejected => {
@@ -98,6 +99,8 @@ pub(crate) async fn resolve_version(
     }
 
     let Some(source) = &record.spec.source else { return Ok(model::id(&record)) };
+    hosting::check_etags(&api.options.buckets, &source.request).await?;
+
     let fingerprint = hosting::fingerprint_sources(&api.options.buckets, &source.request).await;
     // Leave permanent errors for the import to report.
     let fingerprint = fingerprint.or_else(|e| if e.is_temporary() { Err(e) } else { Ok(None) })?;
@@ -161,6 +164,8 @@ async fn reimport_if_changed(
         caller.user = record.owner;
     }
     let client = client.as_caller(caller);
+    let change = IgnoredSettingsChange { add: record.ignored_settings, ..Default::default() };
+    let client = client.with_ignored_settings(&[KIND_MODEL.to_owned()], change);
     client.apply::<Model>(record.name, &spec, record.tags, Precondition::Any).await
 }
 
@@ -211,7 +216,8 @@ pub(crate) async fn build_model_apply(
             "Direct mode for a model package",
             hosting::is_direct_mode(request),
         )])?;
-        (spec_from_package(api, caller, container).await?, Some(String::new()))
+        let is_isolated = request["EnableNetworkIsolation"] == true;
+        (spec_from_package(api, caller, container, is_isolated).await?, Some(String::new()))
     } else {
         validate_containers(api, request)?;
         // The data does not have to exist until the model is deployed.
@@ -254,6 +260,7 @@ async fn spec_from_package(
     api: &ApiContext,
     caller: &ApiCaller,
     container: &Value,
+    is_isolated: bool,
 ) -> Result<ModelSpec> {
     if !container["Image"].is_null() || !container["ModelDataUrl"].is_null() {
         let message = "A container with a ModelPackageName cannot have an Image or a ModelDataUrl.";
@@ -309,6 +316,9 @@ async fn spec_from_package(
             .extend(value.as_str().map(|it| (name.clone(), it.to_owned())));
     }
 
+    if is_isolated {
+        model::isolate_model(&package, &mut files.artifact);
+    }
     Ok(ModelSpec { from: Some(id), files: Some(files), ..ModelSpec::default() })
 }
 

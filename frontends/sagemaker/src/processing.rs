@@ -17,7 +17,7 @@ use crate::channels::InputChannels;
 use crate::context::{ApiCaller, ApiContext, OperationCall};
 use crate::error::{ApiError, Result};
 use crate::values::{self, ListOperation, get_str, to_record_name};
-use crate::{images, jobs};
+use crate::{images, instances, jobs};
 
 /// The operations that [`handle_operation`] supports.
 pub(crate) const OPERATIONS: [&str; 4] =
@@ -112,10 +112,8 @@ pub(crate) async fn build_command(
         paths.outputs.insert(index.to_string(), parse_local_path(get_str(s3_output, "LocalPath"))?);
     }
 
-    let instance_count = request["ProcessingResources"]["ClusterConfig"]["InstanceCount"].as_u64();
-    let instance_count = instance_count
-        .and_then(|instance_count| u32::try_from(instance_count).ok())
-        .and_then(NonZeroU32::new);
+    let cluster_config = &request["ProcessingResources"]["ClusterConfig"];
+    let instance_count = instances::job_instance_count(cluster_config)?;
     let (command, instance_count) = match images::replacement_module(image) {
         Some(_) if !argv.is_empty() => {
             let message = format!(
@@ -129,11 +127,10 @@ pub(crate) async fn build_command(
             } else {
                 module
             };
-            let note = instance_count
-                .filter(|it| it.get() > 1)
-                .map(|_| "one instance does all the work".to_owned());
+            let note =
+                (instance_count.get() > 1).then(|| "one instance does all the work".to_owned());
             let command = CommandSpec::from_module(id, module, Vec::<String>::new());
-            (CommandSpec { sagemaker: true, note, ..command }, None)
+            (CommandSpec { sagemaker: true, note, ..command }, NonZeroU32::MIN)
         }
         None => (images::build_command(image, environment.as_ref(), id, argv), instance_count),
     };
@@ -143,7 +140,7 @@ pub(crate) async fn build_command(
     stored_request["ProcessingJobArn"] =
         caller.arn("processing-job", get_str(request, JOB_NAME_FIELD)).into();
     Ok(CommandSpec {
-        ranks: RankCount::Fixed(instance_count.unwrap_or(NonZeroU32::MIN)),
+        ranks: RankCount::Fixed(instance_count),
         channels: channels.uris,
         selections: channels.selections,
         sharded_channels,
@@ -151,10 +148,7 @@ pub(crate) async fn build_command(
         processing: Some(paths),
         secrets: jobs::sealed_api_variables(api, caller),
         environment: serde_json::from_value(request["Environment"].clone()).unwrap_or_default(),
-        instance: crate::instances::from_request(
-            api,
-            &request["ProcessingResources"]["ClusterConfig"],
-        ),
+        instance: instances::from_request(api, cluster_config),
         ..command.with_request(stored_request)
     })
 }
@@ -195,6 +189,10 @@ async fn describe_job(api: &ApiContext, caller: &ApiCaller, name: &str) -> Resul
     let job = jobs::wait_for_completion(api, caller, JOB_NAME_FIELD, name).await?;
     let mut response = jobs::common_description(&job);
     response.extend(jobs::summarize_job(caller, &job, "Processing"));
+    let resources = response.get_mut("ProcessingResources");
+    if let Some(cluster_config) = resources.and_then(|it| it.get_mut("ClusterConfig")) {
+        instances::describe_selection(cluster_config);
+    }
 
     if jobs::reported_phase(&job).is_terminal() {
         let store = api.store()?;

@@ -2,6 +2,7 @@
 //! those created with the `cluster` CLI.
 
 mod from_spec;
+mod mlflow;
 pub(crate) mod request;
 pub(crate) mod rules;
 
@@ -18,7 +19,7 @@ use crate::context::{ApiCaller, ApiContext, OperationCall};
 use crate::error::{ApiError, Result};
 use crate::resources::{IN_USE, NOT_FOUND, VALIDATION_ERROR};
 use crate::values::{self, ListOperation, get_str, to_epoch_seconds, to_record_name};
-use crate::{built_in, images, jobs};
+use crate::{built_in, images, instances, jobs};
 
 const JOB_NAME_FIELD: &str = "TrainingJobName";
 /// The secondary status of a job that has already run and is waiting to resume.
@@ -123,10 +124,12 @@ pub(crate) async fn build_workload(
         return Err(ApiError::validation(message));
     }
 
-    Ok(match built_in::native_schema(api, request) {
+    let mut spec = match built_in::native_schema(api, request) {
         Some(schema) => built_in::build_job(api, schema, name, request).await?.into(),
         None => request::build_command(api, caller, name, request).await?.into(),
-    })
+    };
+    mlflow::apply_config(&mut spec, request);
+    Ok(spec)
 }
 
 /// Builds a job's document for `Describe…` and `Search`.
@@ -139,6 +142,10 @@ pub(crate) fn describe_job(
     let mut response = jobs::common_description(job);
     response.extend(summarize_job(caller, job));
     response.extend(rules::statuses(job));
+    response.extend(mlflow::describe(job).map(|details| ("MlflowDetails".to_owned(), details)));
+    if let Some(resource_config) = response.get_mut("ResourceConfig") {
+        instances::describe_selection(resource_config);
+    }
 
     let model_uri = match &job.spec {
         spec if spec.sagemaker_request().is_some() => {

@@ -251,7 +251,11 @@ list_steps = lambda: sagemaker.list_pipeline_execution_steps(PipelineExecutionAr
 [step] = until(
     lambda: [entry for entry in list_steps()["PipelineExecutionSteps"] if "EndTime" in entry]
 )
-same(step["FailureReason"], "1 violation in 200 rows: age")
 check_metadata = step["Metadata"]["QualityCheck"]
+same(
+    step["FailureReason"],
+    f"ClientError: Quality check failed. See violation report: {check_metadata['ViolationReport']}"
+    " (1 violation in 200 rows: age)",
+)
 same(check_metadata["BaselineUsedForDriftCheckStatistics"], f"{baseline}/statistics.json")
 assert b"age" in get(check_metadata["CalculatedBaselineStatistics"].removeprefix("s3://mine/"))

@@ -7,6 +7,7 @@ mod asynchronous;
 mod components;
 mod edit;
 mod errors;
+mod isolation;
 pub(crate) mod migration;
 mod reconcile;
 pub(super) mod record;
@@ -17,6 +18,7 @@ mod settings;
 mod shadow;
 mod strategy;
 mod usage;
+mod warnings;
 
 use api::records::KIND_ENDPOINT;
 

@@ -11,6 +11,7 @@ mod admit;
 mod approval;
 mod combination;
 mod entry;
+mod isolation;
 mod registry;
 pub mod shared;
 
@@ -32,6 +33,7 @@ pub use self::combination::{
     COMBINE_TASK, CombinationError, CombineInput, ModelCombination, to_container,
 };
 pub use self::entry::{Approval, ModelAnnotations, ModelEdit, Review, ServingPeriod};
+pub use self::isolation::{isolate_model, isolate_program};
 use super::KINDS;
 use super::endpoint::record::EndpointRecord;
 use super::hooks::KindHooks;
@@ -339,9 +341,13 @@ fn first_container(model: &RecordOf<Model>) -> &Value {
 
 /// Returns where the files were before they were imported, or an empty string if unknown.
 pub fn source_uri(model: &RecordOf<Model>) -> &str {
-    let container = first_container(model);
-    let folder = container["ModelDataSource"]["S3DataSource"]["S3Uri"].as_str();
-    container["ModelDataUrl"].as_str().or(folder).unwrap_or(&model.spec.annotations.uri)
+    container_data_uri(first_container(model)).unwrap_or(&model.spec.annotations.uri)
+}
+
+/// Returns the URI of the data of a container in a `CreateModel` request.
+fn container_data_uri(container: &Value) -> Option<&str> {
+    let source_uri = container["ModelDataSource"]["S3DataSource"]["S3Uri"].as_str();
+    container["ModelDataUrl"].as_str().filter(|uri| !uri.is_empty()).or(source_uri)
 }
 
 fn import_key(model: &RecordOf<Model>) -> String {
@@ -407,6 +413,7 @@ impl Kind for Model {
     const COLUMNS: &'static [&'static str] = &[
         "version",
         "approval",
+        "failed_check",
         "serving",
         "from",
         "job",
@@ -497,6 +504,7 @@ impl Kind for Model {
         let columns = [
             ("version", json!(version)),
             ("approval", json!(has_approval_status(model).then(|| approval(model)))),
+            ("failed_check", json!(artifact.failed_check_reason())),
             ("reviewer", json!(review.map(|last| &last.user))),
             ("reviewed", json!(review.map(|last| last.time_ms))),
             ("registered", json!(model.spec.is_registered.then_some(true))),

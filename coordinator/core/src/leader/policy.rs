@@ -133,6 +133,9 @@ impl Workload {
     pub(super) fn min_worker_level(&self) -> u32 {
         match &self.spec {
             WorkloadSpec::Command(spec) => spec.level().max(self.status.resume_level),
+            WorkloadSpec::Replicas(spec) if spec.serving.explainer.is_some() => {
+                CommandSpec::EXPLAINER_LEVEL
+            }
             WorkloadSpec::Replicas(_) => self.status.model.as_ref().map_or(0, ModelArtifact::level),
             WorkloadSpec::Job(spec)
                 if spec.output.requests_shards() || spec.parallel.shard_group.is_some() =>
@@ -349,9 +352,12 @@ impl Leader {
                     replicas_per_host,
                     transform_shard: None,
                     queue_key: None,
-                    // Workers from earlier releases would reject the `hosts` field.
+                    ignored_settings: workload.ignored_settings.clone(),
+                    // Workers from earlier releases would reject these fields, which only the
+                    // leader needs.
                     serving: ServingOptions {
                         hosts: Default::default(),
+                        network_isolation: false,
                         ..placement.serving.as_deref().cloned().unwrap_or_default()
                     },
                 })
@@ -392,6 +398,11 @@ pub(super) fn validate_and_resolve_spec(
                 if let Some(seconds) = replicas_spec.ping_seconds {
                     program.environment.entry(PING_VARIABLE.into()).or_insert(seconds.to_string());
                 }
+            }
+
+            if replicas_spec.serving.network_isolation {
+                let version = model::find(records, &replicas_spec.model.to_string())?;
+                model::isolate_model(&version, &mut model.fact);
             }
 
             image::pin_model(records, &mut model.fact);

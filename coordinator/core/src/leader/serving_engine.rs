@@ -48,6 +48,9 @@ impl Leader {
         if is_automatic && model.needs_conversion() {
             model.environment_mut().insert(AUTOMATIC_ENGINE_VARIABLE.into(), "1".into());
         }
+        if spec.serving.network_isolation && model.needs_conversion() {
+            model.programs_mut().for_each(|program| program.network_isolation = true);
+        }
         if let Some(seconds) = spec.ping_seconds
             && model.needs_conversion()
         {

@@ -3,7 +3,7 @@
 
 use api::protocol::command::ApplyRequest;
 use client::Optional;
-use coordinator_core::kinds::analysis::{Analysis, AnalysisSpec};
+use coordinator_core::kinds::analysis::{Analysis, AnalysisOutcome, AnalysisSpec};
 use coordinator_core::kinds::{model, pipeline};
 use serde_json::{Value, json};
 
@@ -183,6 +183,21 @@ pub(crate) async fn describe_check(api: &ApiContext, id: &str) -> Result<Value> 
     properties["ProcessingOutputConfig"] =
         spec.command.request.unwrap_or_default()["ProcessingOutputConfig"].take();
     Ok(properties)
+}
+
+/// Returns SageMaker's `FailureReason` if the analysis `id` is a check step that has found
+/// violations. Programs look for this wording to tell a violation from a fault.
+pub(crate) async fn describe_violation(api: &ApiContext, id: &str) -> Result<Option<String>> {
+    let analysis = api.client.record::<Analysis>(id).await?;
+    let outcome = analysis.status.findings.map(|findings| findings.outcome);
+    let properties = analysis.spec.request.unwrap_or_default();
+    if outcome != Some(AnalysisOutcome::Violations) || properties["CheckType"].is_null() {
+        return Ok(None);
+    }
+
+    let check_type = if is_clarify(&properties) { "Clarify" } else { "Quality" };
+    let report_uri = get_str(&properties, "ViolationReport");
+    Ok(Some(format!("ClientError: {check_type} check failed. See violation report: {report_uri}")))
 }
 
 /// Returns the `Metadata` for the step list, or `None` if the properties are not from a check step.

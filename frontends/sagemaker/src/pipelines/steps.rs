@@ -95,6 +95,9 @@ pub(super) async fn list_steps(
     for status in statuses.values_mut().filter(|status| status.properties.is_null()) {
         if let Some(record) = status.record.as_ref().filter(|it| it.kind == "analysis") {
             status.properties = checks::describe_check(api, &record.id).await.unwrap_or_default();
+            if let Ok(Some(violation)) = checks::describe_violation(api, &record.id).await {
+                status.reason = format!("{violation} ({})", status.reason);
+            }
         }
     }
 

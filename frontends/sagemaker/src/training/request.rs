@@ -5,7 +5,6 @@ mod mpi;
 pub(super) mod script;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::num::NonZeroU32;
 
 use api::Name;
 use api::job::RankCount;
@@ -18,9 +17,8 @@ use super::rules;
 use crate::channels::{InputChannels, check_image_attributes, manifest_content_type};
 use crate::context::{ApiCaller, ApiContext};
 use crate::error::{ApiError, Result};
-use crate::jobs::{format_ignored_note, ignored_settings};
 use crate::values::{RESERVED_HYPERPARAMETER_PREFIX, get_str};
-use crate::{built_in, images, jobs, jumpstart, packages, values};
+use crate::{built_in, images, instances, jobs, jumpstart, packages, values};
 
 /// Builds the command that runs a training job.
 pub(crate) async fn build_command(
@@ -84,9 +82,7 @@ pub(crate) async fn build_command(
         None => (None, None),
     };
 
-    let instance_count = request["ResourceConfig"]["InstanceCount"].as_u64().unwrap_or(1);
-    let ranks =
-        u32::try_from(instance_count).ok().and_then(NonZeroU32::new).unwrap_or(NonZeroU32::MIN);
+    let ranks = instances::job_instance_count(&request["ResourceConfig"])?;
     let name = get_str(request, "TrainingJobName");
     let mut environment =
         BTreeMap::from([("TRAINING_JOB_ARN".to_owned(), caller.arn("training-job", name))]);
@@ -139,16 +135,10 @@ pub(crate) async fn build_command(
     let needs_network = is_from_hub && command.network_isolation && command.module().is_some();
     command.network_isolation &= !needs_network;
 
-    let notes = command
-        .note
-        .clone()
-        .into_iter()
-        .chain(format_ignored_note(&ignored_settings(request)))
-        .chain(
-            needs_network
-                .then(|| "network isolation is off, as the model comes from the hub".to_owned()),
-        )
-        .chain(rules::unsupported_rules_note(request));
+    let notes = command.note.clone().into_iter().chain(
+        needs_network
+            .then(|| "network isolation is off, as the model comes from the hub".to_owned()),
+    );
 
     Ok(CommandSpec {
         note: notes.reduce(|joined_notes, note| format!("{joined_notes}; {note}")),
@@ -167,7 +157,7 @@ pub(crate) async fn build_command(
         rules: rules::from_request(request),
         secrets: jobs::sealed_api_variables(api, caller),
         environment,
-        instance: crate::instances::from_request(api, &request["ResourceConfig"]),
+        instance: instances::from_request(api, &request["ResourceConfig"]),
         ..command
     })
 }
@@ -243,6 +233,8 @@ fn reject_unsupported(request: &Value) -> Result<()> {
     let reads_manifests = types.any(|it| it == "image/*") && !built_in::has_entry_point(request);
     let is_manifest = |it: &Value| manifest_content_type(it).is_some();
 
+    let instance_count = instances::job_instance_count(&request["ResourceConfig"])?;
+
     let unsupported_features = [
         (
             "a job without TrainingImage",
@@ -253,7 +245,7 @@ fn reject_unsupported(request: &Value) -> Result<()> {
         // Without support for these distributions, each instance would train alone.
         (
             "the distribution `parameter_server`",
-            request["ResourceConfig"]["InstanceCount"] != 1 && has_distribution("parameter_server"),
+            instance_count.get() > 1 && has_distribution("parameter_server"),
         ),
         (
             "the distribution `smdistributed`",

@@ -5,6 +5,7 @@
 
 use api::records::{DesiredState, KIND_ENDPOINT, Phase};
 
+use super::isolation;
 use super::record::{EndpointRecord, EndpointSpec};
 use crate::decision::Rejection;
 use crate::kinds::kind::ReconcilePlan;
@@ -81,7 +82,8 @@ pub(super) fn admit(
         return Ok(false);
     }
 
-    for component in list_components(record, view) {
+    let components = list_components(record, view);
+    for component in &components {
         // A component has one variant, named after the host variant that it runs on.
         let mut used_variants =
             component.spec.deployment.variants.iter().take(1).map(|it| &it.name);
@@ -95,13 +97,17 @@ pub(super) fn admit(
         }
     }
 
+    isolation::track_components(record, &components);
     record.status.modified_ms = view.now.0;
     Ok(true)
 }
 
 /// Updates a host endpoint's status from its components.
 pub(super) fn reconcile(host: &mut EndpointRecord, view: &ReconcileView<'_>) -> ReconcilePlan {
-    let names = Vec::from_iter(list_components(host, view).iter().map(|it| format!("`{}`", it.id)));
+    let components = list_components(host, view);
+    isolation::track_components(host, &components);
+
+    let names = Vec::from_iter(components.iter().map(|it| format!("`{}`", it.id)));
     let status = &mut host.status;
     let has_components = !names.is_empty();
     if host.desired_state != DesiredState::Running {

@@ -138,7 +138,7 @@ fn merge_patch(target: &mut Value, patch: Value) {
 }
 
 /// Copies the current scaling, request and capture settings to a restored variant. A rollback
-/// restores only the model and its compute settings.
+/// restores only the model and its compute settings, and never lifts network isolation.
 fn carry_over_settings(restored: &mut VariantSpec, current_variants: &[VariantSpec]) {
     let same_name = current_variants.iter().find(|it| it.name == restored.name);
     (restored.replicas, restored.listen) = same_name
@@ -154,6 +154,7 @@ fn carry_over_settings(restored: &mut VariantSpec, current_variants: &[VariantSp
         idle_timeout: idle,
         asynchronous,
         capture,
+        network_isolation: current.serving.network_isolation || restored.serving.network_isolation,
         ..restored.serving.clone()
     };
 }

@@ -15,7 +15,7 @@ use super::record::{
     DeploymentChange, EndpointRecord, EndpointSpec, EndpointStatus, PastDeployment, Variant,
     VariantSpec, VariantState,
 };
-use super::{components, scaling};
+use super::{components, isolation, scaling};
 use crate::decision::{Millis, Rejection};
 use crate::kinds::kind::{ChildAction, ReconcilePlan, RecordOf};
 use crate::kinds::model::{self, Approval, Model, ModelState};
@@ -79,6 +79,9 @@ pub(super) fn reconcile(record: &mut EndpointRecord, view: &ReconcileView<'_>) -
         };
     }
 
+    isolation::follow_host(record, view);
+
+    let status = &mut record.status;
     let mut reconciler = EndpointReconciler {
         spec: &record.spec,
         view,
@@ -111,6 +114,7 @@ pub(super) fn reconcile(record: &mut EndpointRecord, view: &ReconcileView<'_>) -
                 status.modified_ms = view.now.0;
             }
         }
+        status.warnings = super::warnings::failed_check_warnings(status, view);
     }
 
     if status.change.is_none() {

@@ -82,8 +82,14 @@ pub struct ComponentPool {
     pub instances: u32,
     /// The instance type, which bounds the resources that one copy of a component can request.
     pub instance: Option<InstanceType>,
+    /// Further instance types. A copy may request what any of them has.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub fallback_instances: Vec<InstanceType>,
     /// The time within which a copy must be ready, unless its component sets one.
     pub ping_seconds: Option<u64>,
+    /// Whether all components in the pool are cut off from the network.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub network_isolation: bool,
 }
 
 /// The settings of an endpoint that is an inference component.
@@ -211,6 +217,9 @@ pub struct EndpointStatus {
     pub replaced_workloads: Vec<Name>,
     /// Why the last change or a variant has failed.
     pub failure: Option<String>,
+    /// One warning for each of the endpoint's models that failed its quality check.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
     /// When a change last began or ended.
     pub modified_ms: u64,
     /// Past deployments with other models, oldest first. A rollback removes the last one.
@@ -230,6 +239,10 @@ pub struct EndpointStatus {
     /// The roles that the endpoint's workloads have had, oldest first.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub roles: Vec<WorkloadRole>,
+    /// For an inference component, the number of the host's deployment whose network isolation it
+    /// last tried to adopt.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub followed_host_deployment: Option<u64>,
 }
 
 /// Variants that were replaced.
