@@ -15,8 +15,9 @@ use crate::endpoints::asynchronous;
 use crate::error::{ApiError, Result};
 use crate::experiments::points;
 use crate::features::{athena, records};
+use crate::metrics::cbor;
 use crate::signature::RequestSignature;
-use crate::{identity, logs, metrics, operations, permissions, runtime, scaling, sizes};
+use crate::{identity, logs, members, metrics, operations, permissions, runtime, scaling, sizes};
 
 const REQUEST_ID_HEADER: HeaderName = HeaderName::from_static("x-amzn-requestid");
 /// The largest request body, except for S3.
@@ -47,6 +48,7 @@ async fn handle_request(State((api, s3)): State<Services>, request: Request) -> 
         return s3.serve(Request::from_parts(head, body)).await;
     }
 
+    let cbor_operation = cbor::operation(&head).map(str::to_owned);
     let dispatch = async {
         let body_error = |error| {
             ApiError::validation(format!(
@@ -61,6 +63,10 @@ async fn handle_request(State((api, s3)): State<Services>, request: Request) -> 
         let (signature, authorization, full_endpoint_name) =
             permissions::authorize_request(&api.options, &head, &body).await?;
         let api = api.with_authorization(&authorization);
+        let api = match members::review_http_request(&api, signature.service, &head, &body) {
+            Ok(api) => api,
+            Err(refusal) => return Ok(members::refusal_response(signature.service, refusal)),
+        };
         let user = authorization.caller().user.clone();
         let region = signature.region.to_owned();
         let respond =
@@ -99,6 +105,16 @@ async fn handle_request(State((api, s3)): State<Services>, request: Request) -> 
             return Ok(respond(
                 &crate::scheduler::handle_request(&api, &caller, &head, &body).await?,
             ));
+        }
+
+        if let ("monitoring", Some(operation)) = (signature.service, &cbor_operation) {
+            let request = cbor::parse_request(&metrics::decompress_body(&head.headers, body)?)?;
+            let call = OperationCall::new(&api, &caller, operation, &request);
+            let mut payload = metrics::handle_operation(call).await?;
+            if let Some(project) = authorization.permissions().only_project() {
+                strip_project_suffix("", &mut payload, &format!("{PROJECT_SEPARATOR}{project}"));
+            }
+            return Ok(cbor::response(&payload));
         }
 
         if head.uri.path() != "/" {
@@ -167,7 +183,7 @@ async fn handle_request(State((api, s3)): State<Services>, request: Request) -> 
                     sizes::MAX_STRING_BYTES
                 )))
             }
-            "sts" | "iam" => Ok(identity::handle_request(&caller, &body)),
+            "sts" | "iam" => Ok(identity::handle_request(&api, &caller, &body).await),
             other => Err(ApiError::new(
                 "UnknownOperationException",
                 format!("the service `{other}` is not available here"),
@@ -175,7 +191,11 @@ async fn handle_request(State((api, s3)): State<Services>, request: Request) -> 
         }
     };
 
-    let mut response: Response = dispatch.await.unwrap_or_else(ApiError::into_response);
+    let mut response: Response = match dispatch.await {
+        Ok(response) => response,
+        Err(error) if cbor_operation.is_some() => cbor::error_response(error),
+        Err(error) => error.into_response(),
+    };
     // Clients display the request id.
     response
         .headers_mut()

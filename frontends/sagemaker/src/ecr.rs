@@ -8,8 +8,8 @@ use api::spec::image::ImageReference;
 use axum::http::StatusCode;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use client::Optional;
-use coordinator_core::kinds::RecordOf;
 use coordinator_core::kinds::image::{self, Image, StoredImage};
+use coordinator_core::kinds::{Kind, RecordOf};
 use gate::AuthorizedRequest;
 use oci::ProjectImages;
 use serde_json::{Value, json};
@@ -62,7 +62,24 @@ pub(crate) async fn handle_operation(
             Err(ApiError::new("InvalidParameterException", message))
         }
         "CreateRepository" => {
-            Ok(json!({ "repository": describe_repository(caller, &images.create(name).await?) }))
+            let record = images.create(name).await?;
+            if !array_items(&request["tags"]).is_empty() {
+                change_tags(call, &record).await?;
+            }
+            Ok(json!({ "repository": describe_repository(caller, &record) }))
+        }
+        "ListTagsForResource" | "TagResource" | "UntagResource" => {
+            let arn = get_str(request, "resourceArn");
+            let (_, name) = arn.split_once(":repository/").ok_or_else(|| {
+                let message = format!("found `{arn:.200}`, expected the ARN of a repository");
+                ApiError::new("InvalidParameterException", message)
+            })?;
+
+            let record = images.repository(name).await?;
+            match is_read_only {
+                true => Ok(json!({ "tags": crate::tags::to_json(&record.tags) })),
+                false => change_tags(call, &record).await.map(|()| json!({})),
+            }
         }
         "DescribeRepositories" => {
             let names = string_items(&request["repositoryNames"]);
@@ -126,6 +143,14 @@ pub(crate) async fn handle_operation(
     }
 }
 
+/// Adds the request's `tags` to a repository, and removes its `tagKeys`.
+async fn change_tags(call: OperationCall<'_>, record: &RecordOf<Image>) -> Result<()> {
+    let new_tags = crate::values::parse_tags(&json!({ "Tags": call.request["tags"] }));
+    let removed_keys = string_items(&call.request["tagKeys"]);
+    call.api.client.tag(Image::NAME, &record.id, new_tags, removed_keys).await?;
+    Ok(())
+}
+
 /// Builds the `GetAuthorizationToken` response. Its registry password grants no more access than
 /// the caller's own credentials.
 fn authorization_token(api: &ApiContext, caller: &ApiCaller, access_key: &str) -> Value {
@@ -178,6 +203,10 @@ fn list_images(
         |image: &StoredImage| if image.tags.is_empty() { "TAGGED" } else { "UNTAGGED" };
     selected_images
         .retain(|(_, image)| request["filter"]["tagStatus"] != opposite_tag_status(image));
+    // No image is ever archived.
+    if ["ARCHIVED", "ACTIVATING"].contains(&get_str(&request["filter"], "imageStatus")) {
+        selected_images.clear();
+    }
 
     if operation == "ListImages" {
         let ids = selected_images.into_iter().flat_map(|(digest, image)| {

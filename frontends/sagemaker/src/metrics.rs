@@ -2,7 +2,9 @@
 //! to the cluster's data points.
 
 mod alarms;
+pub(crate) mod cbor;
 mod put;
+mod selection;
 mod sources;
 
 use std::collections::BTreeSet;
@@ -24,7 +26,9 @@ const MAX_QUERIES: usize = 500;
 const OWNERS_PER_PAGE: u32 = 25;
 
 pub(crate) async fn handle_operation(call: OperationCall<'_>) -> Result<Value> {
-    let OperationCall { api, operation, request, .. } = call;
+    let OperationCall { operation, request, .. } = call;
+    let api = &crate::members::review(call.api, "cloudwatch", operation, request)?;
+    let call = OperationCall { api, ..call };
     match operation {
         "GetMetricStatistics" => get_metric_statistics(api, request).await,
         "GetMetricData" => {
@@ -38,7 +42,7 @@ pub(crate) async fn handle_operation(call: OperationCall<'_>) -> Result<Value> {
             for query in queries.iter().filter(|query| query["ReturnData"] != false) {
                 results.push(run_metric_query(api, request, query).await?);
             }
-            Ok(json!({ "MetricDataResults": results, "Messages": [] }))
+            selection::page_of_data_points(request, results)
         }
         "ListMetrics" => list_metrics(api, request).await,
         "PutMetricData" => put::put_metric_data(api, request).await,
@@ -215,6 +219,10 @@ async fn list_metrics(api: &ApiContext, request: &Value) -> Result<Value> {
                 .iter()
                 .all(|filter| has_dimension(metric, filter))
     });
+
+    if request["RecentlyActive"].is_string() {
+        metrics = selection::recently_active(api, metrics).await?;
+    }
 
     response["Metrics"] = metrics.into();
     Ok(response)

@@ -3,6 +3,7 @@
 
 mod actions;
 mod policies;
+mod tags;
 
 use api::protocol::query::Query;
 use api::records::KIND_ENDPOINT;
@@ -15,7 +16,7 @@ use serde_json::{Value, json};
 use crate::context::{AWS_ACCOUNT_ID, ApiCaller, ApiContext, OperationCall};
 use crate::endpoints::title;
 use crate::error::{ApiError, Result};
-use crate::values::{get_str, paginate_entries, reject_if_used, to_epoch_seconds};
+use crate::values::{get_str, paginate_entries, to_epoch_seconds};
 
 const NAMESPACE_FIELD: &str = "ServiceNamespace";
 /// The only supported namespace.
@@ -88,6 +89,9 @@ pub(crate) async fn handle_operation(call: OperationCall<'_>) -> Result<Value> {
         | "DeleteScalingPolicy"
         | "PutScheduledAction"
         | "DeleteScheduledAction" => update_scaling(call).await,
+        "ListTagsForResource" | "TagResource" | "UntagResource" => {
+            tags::handle_operation(call).await
+        }
         other => Err(ApiError::new(
             "UnknownOperationException",
             format!("the Application Auto Scaling operation `{other}` is not available here"),
@@ -172,7 +176,6 @@ fn register_target(
     existing_scaling: Option<ScalingConfig>,
     request: &Value,
 ) -> Result<ScalingConfig> {
-    reject_if_used(&[("Tags of a scalable target", !request["Tags"].is_null())])?;
     let min = parse_field(request, "MinCapacity")?;
     let max = parse_field(request, "MaxCapacity")?;
     let previous_limits = existing_scaling
@@ -185,6 +188,7 @@ fn register_target(
 
     let mut scaling = existing_scaling.unwrap_or_default();
     scaling.set_limits(limits.0, limits.1);
+    tags::add_tags(&mut scaling, request)?;
     for (name, is_suspended) in [
         ("DynamicScalingInSuspended", &mut scaling.scale_in_suspended),
         ("DynamicScalingOutSuspended", &mut scaling.scale_out_suspended),

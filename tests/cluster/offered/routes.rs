@@ -101,24 +101,31 @@ const AWS_OPERATIONS: [(&str, &str); 9] = [
     ("codebuild", "BatchGetBuilds CreateProject DeleteProject StartBuild"),
     ("athena", "GetQueryExecution GetQueryResults StartQueryExecution StopQueryExecution"),
     ("logs", "DescribeLogStreams FilterLogEvents GetLogEvents"),
-    ("monitoring", "GetMetricData GetMetricStatistics ListMetrics"),
+    (
+        "monitoring",
+        "GetMetricData GetMetricStatistics ListMetrics ListTagsForResource TagResource UntagResource",
+    ),
     (
         "application-autoscaling",
         "DeleteScalingPolicy DeleteScheduledAction DeregisterScalableTarget DescribeScalableTargets \
          DescribeScalingActivities DescribeScalingPolicies DescribeScheduledActions PutScalingPolicy \
-         PutScheduledAction RegisterScalableTarget",
+         PutScheduledAction RegisterScalableTarget ListTagsForResource TagResource UntagResource",
     ),
     (
         "ecr",
         "BatchDeleteImage CreateRepository DeleteRepository DescribeImages DescribeRepositories \
-         GetAuthorizationToken ListImages SetRepositoryPolicy",
+         GetAuthorizationToken ListImages SetRepositoryPolicy ListTagsForResource TagResource UntagResource",
     ),
     ("sns", "CreateTopic DeleteTopic"),
     ("sts", "GetCallerIdentity"),
     (
         "iam",
         "GetRole SimulatePrincipalPolicy CreateRole DeleteRole AttachRolePolicy DetachRolePolicy PutRolePolicy \
-         DeleteRolePolicy ListAttachedRolePolicies CreatePolicy DeletePolicy",
+         DeleteRolePolicy ListAttachedRolePolicies CreatePolicy DeletePolicy ListRolePolicies ListRoleTags \
+         ListInstanceProfilesForRole GetRolePolicy TagRole UntagRole UpdateRole UpdateRoleDescription \
+         UpdateAssumeRolePolicy PutRolePermissionsBoundary DeleteRolePermissionsBoundary GetPolicy GetPolicyVersion \
+         ListPolicyVersions ListPolicyTags CreatePolicyVersion SetDefaultPolicyVersion DeletePolicyVersion TagPolicy \
+         UntagPolicy",
     ),
 ];
 

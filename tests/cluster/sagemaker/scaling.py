@@ -36,6 +36,11 @@ policy["TargetTrackingScalingPolicyConfiguration"] = {"TargetValue": 0.1, "Prede
 refused("ObjectNotFoundException", scaling.put_scaling_policy, **policy)
 refused("at least MinCapacity", scaling.register_scalable_target, MinCapacity=4, MaxCapacity=3, **target)
 scaling.register_scalable_target(MinCapacity=1, MaxCapacity=3, **target)
+tagged = {"ResourceARN": scaling.register_scalable_target(Tags={"a": "1", "b": "2"}, **target)["ScalableTargetARN"]}
+scaling.tag_resource(**tagged, Tags={"c": "3"})
+scaling.untag_resource(**tagged, TagKeys=["a"])
+same(scaling.list_tags_for_resource(**tagged)["Tags"], {"b": "2", "c": "3"})
+refused("ResourceNotFoundException", scaling.list_tags_for_resource, ResourceARN=tagged["ResourceARN"] + "x")
 refused("only TargetTrackingScaling and StepScaling", scaling.put_scaling_policy, **policy | {"PolicyType": "PredictiveScaling"})
 scaling.put_scaling_policy(**policy)
 same([one["PolicyName"] for one in scaling.describe_scaling_policies(**target)["ScalingPolicies"]], ["p"])

@@ -8,6 +8,7 @@ mod signals;
 mod steps;
 mod tracking;
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::num::NonZeroU32;
 use std::str::FromStr;
@@ -55,6 +56,9 @@ pub struct ScalingConfig {
     pub schedule: Vec<ScheduledAction>,
     /// When these settings were created. The leader fills it in.
     pub created_ms: Option<u64>,
+    /// The tags of the scalable target in Application Auto Scaling's API.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub tags: BTreeMap<String, String>,
 }
 
 /// Deserializes a list of policies, or the single optional policy of older records.
