@@ -14,14 +14,24 @@ mod forward;
 mod frontend;
 mod layout;
 mod listing;
+mod members;
 mod objects;
 pub(crate) mod outside;
 mod server;
+mod settings;
 mod store_bucket;
 mod store_writes;
+mod tags;
 mod uploads;
 
 pub(crate) use access::authorize_read;
 pub(crate) use frontend::S3Frontend;
 pub use store::BucketBackend;
 pub(crate) use store::buckets::{object_local_path, split_uri};
+
+/// Returns the ETag that `HeadObject` gives for an object in a local bucket, without quotes.
+pub(crate) fn local_etag(buckets_root: &std::path::Path, uri: &str) -> Option<String> {
+    let path = object_local_path(buckets_root, uri)?;
+    let object = objects::LocalBuckets(buckets_root.to_owned()).open(&path).ok()?;
+    Some(object.attributes.e_tag)
+}

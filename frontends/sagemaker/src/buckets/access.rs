@@ -18,11 +18,12 @@ use s3s::auth::Credentials;
 use s3s::dto::{CopySource, DeleteObjectsInput, PutObjectInput};
 use s3s::{S3Error, S3ErrorCode, S3Request, S3Result, s3_error};
 use store::buckets::{buckets_root_for, default_uri, internal_key};
-use store::{BucketBackend, Credential, STORE_BUCKET};
+use store::{BucketBackend, Credential, STORE_BUCKET, Store};
 
 use super::objects::io_to_s3_error;
-use super::{layout, split_uri};
-use crate::context::ApiContext;
+use super::store_bucket::store_to_s3_error;
+use super::{layout, members, settings, split_uri};
+use crate::context::{ApiContext, ApiOptions};
 use crate::error::Result;
 use crate::{jumpstart, keys};
 
@@ -34,6 +35,8 @@ pub(super) const COPY_SOURCE_HEADER: &str = "x-amz-copy-source";
 /// Operations that make no visible change.
 const STAGING_OPERATIONS: [&str; 4] =
     ["AbortMultipartUpload", "CreateMultipartUpload", "UploadPart", "UploadPartCopy"];
+const WRITING_OPERATIONS: [&str; 4] =
+    ["CompleteMultipartUpload", "CopyObject", "PostObject", "PutObject"];
 
 /// The operation and target to authorize. `bucket` and `key` are empty if the request names none.
 #[derive(Clone, Copy)]
@@ -91,6 +94,15 @@ pub(crate) async fn authorize_read(
 }
 
 impl BucketAccessRequest<'_> {
+    /// Returns the bucket from which a copy reads.
+    pub(super) fn copy_source_bucket(&self) -> Option<String> {
+        let source = self.headers.get(COPY_SOURCE_HEADER)?.to_str().ok()?;
+        match CopySource::parse(source).ok()? {
+            CopySource::Bucket { bucket, .. } => Some(bucket.into()),
+            _ => None,
+        }
+    }
+
     /// Returns the object key, or a listing's key prefix.
     fn key_or_prefix(&self) -> String {
         if !self.key.is_empty() || !self.operation.starts_with("List") {
@@ -116,6 +128,23 @@ impl S3RequestContext {
 
     pub(super) fn from_extensions(extensions: &Extensions) -> S3Result<Arc<Self>> {
         extensions.get::<Arc<Self>>().cloned().ok_or_else(|| s3_error!(AccessDenied))
+    }
+
+    pub(super) fn options(&self) -> &ApiOptions {
+        &self.api.options
+    }
+
+    pub(super) fn store(&self) -> S3Result<Store> {
+        self.api.store().map_err(store_to_s3_error)
+    }
+
+    /// Refuses or reports the request's members that have no effect.
+    fn check_members(&self, access: BucketAccessRequest<'_>) -> S3Result<()> {
+        let is_own_bucket = |bucket: &str| {
+            bucket == self.shared_bucket()
+                || self.gate.records().get_live(Bucket::NAME, bucket).is_some()
+        };
+        members::check(&self.api.options, access, is_own_bucket)
     }
 
     /// Returns the request's authorization, or `AccessDenied` if it was not granted.
@@ -196,6 +225,9 @@ impl S3RequestContext {
                 authorization.reject("", "this needs a key: get one with `cluster key create`"),
             ));
         }
+
+        // This comes first, because authorizing `CreateBucket` can create the bucket.
+        self.check_members(access)?;
 
         // `buckets_root_for` creates the shared bucket's folder as a side effect. When a default
         // key prefix is configured, the SageMaker SDK fails on a missing bucket instead of creating
@@ -379,7 +411,13 @@ impl S3RequestContext {
         }
     }
 
-    /// Audits a successful change, and releases a deleted bucket's ownership record.
+    /// Returns whether the request was granted, and uploads or copies an object.
+    pub(super) fn writes_object(&self) -> bool {
+        let grant = self.decision.get().and_then(Option::as_ref);
+        grant.is_some_and(|grant| WRITING_OPERATIONS.contains(&grant.operation.as_str()))
+    }
+
+    /// Audits a successful change, and removes a deleted bucket's settings and ownership record.
     pub(super) async fn record_success(&self) -> Result<()> {
         let Some(Some(AccessGrant { authorization, operation, bucket, key })) = self.decision.get()
         else {
@@ -395,6 +433,12 @@ impl S3RequestContext {
             true => authorization
                 .audit_frequent_change(&Vec::from_iter(key.split('/').take(2)).join("/")),
             false => authorization.audit_change(&format!("s3://{bucket}/{key}")),
+        }
+
+        if operation == "DeleteBucket"
+            && let Err(error) = settings::delete_all(&self.api.store()?, bucket).await
+        {
+            tracing::warn!(bucket, %error, "cannot delete the settings of a deleted bucket");
         }
 
         let has_owner = || authorization.records().get_live(Bucket::NAME, bucket).is_some();
@@ -453,12 +497,22 @@ impl S3Access for AccessControl {
         context.check(cx.credentials(), access).await
     }
 
-    /// Checks the key of a `PostObject` request, which is in the form body.
+    /// Checks the key and the members of a `PostObject` request, which are in the form body.
     async fn put_object(&self, request: &mut S3Request<PutObjectInput>) -> S3Result<()> {
         if request.method != axum::http::Method::POST {
             return Ok(());
         }
-        authorize_write(&request.extensions, &request.input.bucket, &request.input.key).await
+        authorize_write(&request.extensions, &request.input.bucket, &request.input.key).await?;
+
+        // The request's own headers describe the form, not the object.
+        request.headers = members::form_members(&request.input);
+        S3RequestContext::from_extensions(&request.extensions)?.check_members(BucketAccessRequest {
+            operation: "PutObject",
+            bucket: &request.input.bucket,
+            key: &request.input.key,
+            uri: &request.uri,
+            headers: &request.headers,
+        })
     }
 
     async fn delete_objects(&self, request: &mut S3Request<DeleteObjectsInput>) -> S3Result<()> {

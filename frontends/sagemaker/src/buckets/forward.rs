@@ -8,9 +8,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use api::config::StoreSection;
-use axum::http::{Extensions, HeaderMap, HeaderName, HeaderValue, Method, Uri, header};
+use axum::http::{Extensions, HeaderMap, HeaderValue, Method, Uri, header};
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use coordinator_core::permissions::AccessRequest;
 use futures::{StreamExt, TryStreamExt, stream};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
+use s3s::crypto::{Checksum as _, Md5};
 use s3s::dto::{CopySource, Delete, DeleteObjectsOutput, DeletedObject};
 use s3s::route::S3Route;
 use s3s::xml::{Deserialize as _, Deserializer, Serialize as _, Serializer};
@@ -19,8 +22,13 @@ use store::S3Relay;
 use store::buckets::is_valid_path;
 use tokio::sync::Semaphore;
 
-use super::access::{BucketAccessRequest, COPY_SOURCE_HEADER, S3RequestContext, is_for_store};
+use super::access::{
+    BucketAccessRequest, COPY_SOURCE_HEADER, S3RequestContext, is_for_store, to_s3_error,
+};
+use super::members::OWNER_HEADERS;
+use super::settings::{Review, ServerChange, Setting, tags_of_new_bucket};
 use super::store_bucket::{store_to_s3_error, to_s3_body};
+use crate::context::AWS_ACCOUNT_ID;
 
 /// Clients upload large files in 8 MiB parts, well below this limit.
 const MAX_BODY_BYTES: u32 = 128 << 20;
@@ -40,7 +48,10 @@ const OBJECT_PARAMETERS: &str =
     "max-parts part-number-marker partNumber uploadId uploads versionId";
 /// Name prefixes of the headers that are forwarded, in both directions.
 const FORWARDED_HEADER_PREFIXES: &str = "accept-ranges cache-control content- etag expires if- last-modified range x-amz-checksum- \
-    x-amz-copy-source- x-amz-meta x-amz-mp-parts-count x-amz-server-side-encryption x-amz-storage-class x-amz-version-id";
+    x-amz-copy-source- x-amz-meta x-amz-mp-parts-count x-amz-server-side-encryption x-amz-storage-class x-amz-version-id \
+    x-amz-bucket-object-lock-enabled x-amz-expected-bucket-owner x-amz-if-match- x-amz-mfa x-amz-mp-object-size \
+    x-amz-object-lock- x-amz-object-ownership x-amz-source-expected-bucket-owner \
+    x-amz-transition-default-minimum-object-size x-amz-write-offset-bytes";
 
 pub(super) struct S3Proxy {
     store_config: StoreSection,
@@ -61,7 +72,6 @@ fn identify_operation(method: &Method, has_key: bool, query: &[&str]) -> Option<
             ("DELETE", []) => Some("DeleteBucket"),
             ("POST", ["delete"]) => Some("DeleteObjects"),
             ("GET", ["location"]) => Some("GetBucketLocation"),
-            ("GET", ["versioning"]) => Some("GetBucketVersioning"),
             ("GET", _) => query
                 .iter()
                 .all(|name| is_listed(LISTING_PARAMETERS, name))
@@ -90,7 +100,7 @@ fn identify_operation(method: &Method, has_key: bool, query: &[&str]) -> Option<
 }
 
 /// Returns the query parameters, except those that belong to the signature.
-fn forwarded_parameters(uri: &Uri) -> Vec<(String, String)> {
+pub(super) fn forwarded_parameters(uri: &Uri) -> Vec<(String, String)> {
     let pairs = form_urlencoded::parse(uri.query().unwrap_or_default().as_bytes()).into_owned();
     let is_signature_parameter = |name: &str| {
         name.to_ascii_lowercase().starts_with("x-")
@@ -99,13 +109,14 @@ fn forwarded_parameters(uri: &Uri) -> Vec<(String, String)> {
     pairs.filter(|(name, _)| !is_signature_parameter(name)).collect()
 }
 
+pub(super) fn is_forwarded_header(name: &str) -> bool {
+    FORWARDED_HEADER_PREFIXES.split(' ').any(|prefix| name.starts_with(prefix))
+}
+
 fn filter_headers(headers: &HeaderMap) -> HeaderMap {
-    let is_forwarded = |name: &HeaderName| {
-        FORWARDED_HEADER_PREFIXES.split(' ').any(|prefix| name.as_str().starts_with(prefix))
-    };
     headers
         .iter()
-        .filter(|(name, _)| is_forwarded(name))
+        .filter(|(name, _)| is_forwarded_header(name.as_str()))
         .map(|(name, value)| (name.clone(), value.clone()))
         .collect()
 }
@@ -128,6 +139,13 @@ fn upstream_headers(request: &S3Request<Body>) -> S3Result<HeaderMap> {
     let trailers = request.trailing_headers.as_ref().and_then(|trailers| trailers.take());
     headers.extend(filter_headers(&trailers.unwrap_or_default()));
     headers.remove(header::CONTENT_LENGTH);
+
+    // The server does not know the cluster's account id. `members.rs` has checked this owner.
+    for name in OWNER_HEADERS {
+        if headers.get(name).is_some_and(|owner| owner == AWS_ACCOUNT_ID) {
+            headers.remove(name);
+        }
+    }
 
     if let Some(encodings) = headers.remove(header::CONTENT_ENCODING) {
         let names = encodings.to_str().unwrap_or_default().split(',').map(str::trim);
@@ -248,6 +266,67 @@ impl S3Proxy {
     }
 }
 
+/// Handles a request for a bucket's setting, or returns `None` if it may be forwarded.
+async fn intercept_setting(
+    context: &S3RequestContext,
+    request: &S3Request<Body>,
+    (bucket, setting): (&str, &Setting),
+    body: &[u8],
+) -> S3Result<Option<S3Response<Body>>> {
+    let method = &request.method;
+    let refusal = || {
+        s3_error!(
+            NotImplemented,
+            "the cluster does not forward this request for the `{}` setting: send it to the store's \
+             server, with that server's credentials",
+            setting.parameter
+        )
+    };
+    // Google and Azure have other settings than S3.
+    if !context.options().store.uri.starts_with("s3://") && setting.parameter != "versioning" {
+        return Err(refusal());
+    }
+
+    match setting.on_server {
+        ServerChange::Stored => {
+            let store = context.store()?;
+            if method != Method::PUT && setting.load(&store, bucket).await?.is_none() {
+                return if method == Method::GET { Ok(None) } else { Err(refusal()) };
+            }
+            let review = Review::new(context.options(), request, body);
+            setting.serve(&store, method, bucket, &review).await.map(Some)
+        }
+        _ if method == Method::GET => Ok(None),
+        ServerChange::Forwarded => Ok(None),
+        ServerChange::ForwardedIfRestricting(restricts) => {
+            if method != Method::PUT || !restricts(body) {
+                let authorization = context.authorization()?;
+                authorization.authorize(AccessRequest::Administer).await.map_err(to_s3_error)?;
+            }
+            Ok(None)
+        }
+        ServerChange::Refused => Err(refusal()),
+    }
+}
+
+/// Sets the tags of a new bucket, because many servers ignore those in `CreateBucket`.
+async fn put_bucket_tags(relay: &S3Relay, tagging: Vec<u8>) -> S3Result<()> {
+    let mut md5 = Md5::new();
+    md5.update(&tagging);
+    let digest = HeaderValue::try_from(BASE64_STANDARD.encode(md5.finalize()));
+    let mut headers = HeaderMap::new();
+    headers.insert("content-md5", digest.map_err(|_| s3_error!(InternalError))?);
+
+    let result = relay.send(Method::PUT, "?tagging=", headers, tagging.into()).await;
+    match result.map_err(store_to_s3_error)?.0 {
+        status if status.is_success() => Ok(()),
+        status => Err(s3_error!(
+            InvalidRequest,
+            "the bucket was created, but the store has returned {status} for its tags"
+        )),
+    }
+}
+
 async fn delete(relay: &S3Relay, path_and_query: String) -> S3Result<()> {
     let result =
         relay.send(Method::DELETE, &path_and_query, HeaderMap::new(), Vec::new().into()).await;
@@ -282,15 +361,23 @@ impl S3Route for S3Proxy {
         }
 
         let (bucket, key) = path.split_once('/').unwrap_or((path, ""));
-        let query = forwarded_parameters(&request.uri);
-        let names = Vec::from_iter(query.iter().map(|(name, _)| name.as_str()));
-        let operation =
-            identify_operation(&request.method, !key.is_empty(), &names).ok_or_else(|| {
-                s3_error!(
-                    NotImplemented,
-                    "the cluster does not forward this request to its S3 server"
-                )
-            })?;
+        let mut query = forwarded_parameters(&request.uri);
+        let setting = Setting::find(&query).filter(|_| key.is_empty());
+        let operation = match setting {
+            Some(setting) => {
+                query = vec![(setting.parameter.to_owned(), String::new())];
+                setting.operation(&request.method)?
+            }
+            None => {
+                let names = Vec::from_iter(query.iter().map(|(name, _)| name.as_str()));
+                identify_operation(&request.method, !key.is_empty(), &names).ok_or_else(|| {
+                    s3_error!(
+                        NotImplemented,
+                        "the cluster does not forward this request to its S3 server"
+                    )
+                })?
+            }
+        };
 
         let access = BucketAccessRequest {
             operation,
@@ -331,6 +418,17 @@ impl S3Route for S3Proxy {
             return self.delete_each(&context, access, &body).await.map(S3Response::new);
         }
 
+        if let Some(setting) = setting
+            && let Some(response) =
+                intercept_setting(&context, &request, (bucket, setting), &body).await?
+        {
+            return Ok(response);
+        }
+
+        // Everybody may "create" the shared bucket, which must not change its tags.
+        let creates_bucket = operation == "CreateBucket" && bucket != context.shared_bucket();
+        let initial_tags = if creates_bucket { tags_of_new_bucket(&body)? } else { None };
+
         let encode_pair = |(name, value): &(String, String)| {
             format!(
                 "{}={}",
@@ -351,6 +449,10 @@ impl S3Route for S3Proxy {
             .send(method, &path_and_query, headers, body.into())
             .await
             .map_err(store_to_s3_error)?;
+        if let Some(tagging) = initial_tags.filter(|_| status.is_success()) {
+            put_bucket_tags(&relay, tagging).await?;
+        }
+
         let mut response = S3Response::with_headers(to_s3_body(content), filter_headers(&headers));
         response.status = Some(status);
         Ok(response)
@@ -359,6 +461,8 @@ impl S3Route for S3Proxy {
 
 #[cfg(test)]
 mod tests {
+    use axum::http::HeaderName;
+
     use super::*;
 
     #[test]

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use axum::body::Body;
 use axum::extract::Request;
-use axum::http::{Method, StatusCode, header};
+use axum::http::{HeaderValue, Method, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use gateway::RequestId;
 use s3s::auth::{S3Auth, SecretKey};
@@ -21,8 +21,10 @@ use super::access::{
 };
 use super::built_in::{self, JumpStartObjects};
 use super::forward::S3Proxy;
+use super::members::{self, ENCRYPTION_HEADER};
 use super::objects::LocalBuckets;
 use super::server::UnquotedETag;
+use super::settings::SettingsRoute;
 use super::store_bucket::StoreBucket;
 use crate::context::ApiContext;
 use crate::error::{ApiError, Result};
@@ -52,10 +54,13 @@ impl S3Frontend {
         };
 
         let store = api.store().map_err(io::Error::other)?;
-        let mut store_service = S3ServiceBuilder::new(StoreBucket(store));
+        let mut store_service = S3ServiceBuilder::new(StoreBucket(store.clone()));
         let folder_service = match &api.options.buckets {
             BucketBackend::Folder(folder) => {
-                Some(build(S3ServiceBuilder::new(LocalBuckets::new(folder)?)))
+                let buckets = LocalBuckets::new(folder)?;
+                let mut folder_service = S3ServiceBuilder::new(buckets.clone());
+                folder_service.set_route(SettingsRoute { buckets, store });
+                Some(build(folder_service))
             }
             BucketBackend::Server(store_config) => {
                 store_service.set_route(S3Proxy::new(store_config));
@@ -85,6 +90,10 @@ impl S3Frontend {
     }
 
     async fn dispatch(self, mut request: Request) -> Result<Response<s3s::Body>> {
+        if is_for_s3_control(&request) {
+            return Ok(refuse_s3_control());
+        }
+
         let context = Arc::new(S3RequestContext::new(self.api.clone(), request.extensions())?);
         let service = match &self.folder_service {
             _ if is_for_store(request.uri().path()) => &self.store_service,
@@ -101,20 +110,43 @@ impl S3Frontend {
 
         request.extensions_mut().insert(Arc::clone(&context));
         let method = request.method().to_string();
-        let (head, body) = request.into_parts();
+        let (mut head, body) = request.into_parts();
+        members::copy_url_members(&head.uri, &mut head.headers);
         let token = RequestSignature::from_headers(&head.headers)
             .and_then(|it| it.token_for_s3(&self.api.options.keys, &head));
         let request = Request::from_parts(head, body).map(s3s::Body::http_body_unsync);
         let response = TOKEN.scope(token, service.call(request)).await;
-        let response = response.map_err(|error| ApiError::validation(format!("{error:?}")))?;
+        let mut response = response.map_err(|error| ApiError::validation(format!("{error:?}")))?;
 
         match response.status() {
             StatusCode::FORBIDDEN => context.record_rejection(&method),
             status if status.is_success() => context.record_success().await?,
             _ => {}
         }
+
+        if response.status().is_success()
+            && context.writes_object()
+            && members::is_encrypted_at_rest(&self.api.options)
+        {
+            response.headers_mut().insert(ENCRYPTION_HEADER, HeaderValue::from_static("AES256"));
+        }
         Ok(response)
     }
+}
+
+/// Returns whether the request is for S3 Control, whose signatures name the service `s3` too.
+fn is_for_s3_control(request: &Request) -> bool {
+    request.uri().path().starts_with("/v20180820/")
+        && request.headers().contains_key("x-amz-account-id")
+}
+
+/// Builds the error after which Terraform uses S3's own operations for the tags of a bucket.
+fn refuse_s3_control() -> Response<s3s::Body> {
+    let xml = "<ErrorResponse><Error><Code>MethodNotAllowed</Code><Message>S3 Control is not available \
+               here: use GetBucketTagging and PutBucketTagging</Message></Error></ErrorResponse>";
+    let mut response = Response::new(xml.to_owned().into());
+    *response.status_mut() = StatusCode::METHOD_NOT_ALLOWED;
+    response
 }
 
 /// Returns whether the request is signed with a key for the backing S3 server rather than for the

@@ -2,9 +2,10 @@
 
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 use s3s::dto::{
-    CommonPrefix, EncodingType, ListObjectVersionsInput, ListObjectVersionsOutput,
-    ListObjectsInput, ListObjectsOutput, ListObjectsV2Input, ListObjectsV2Output, Object,
-    ObjectStorageClass, ObjectVersion, ObjectVersionStorageClass, Owner,
+    CommonPrefix, EncodingType, ListBucketsInput, ListObjectVersionsInput,
+    ListObjectVersionsOutput, ListObjectsInput, ListObjectsOutput, ListObjectsV2Input,
+    ListObjectsV2Output, Object, ObjectStorageClass, ObjectVersion, ObjectVersionStorageClass,
+    Owner,
 };
 use s3s::{S3ErrorCode, S3Result, s3_error};
 
@@ -73,6 +74,21 @@ pub(super) fn truncate_page<T>(
 /// Returns the single owner that is reported to all users.
 pub(super) fn shared_owner() -> Option<Owner> {
     Some(Owner { id: Some(AWS_ACCOUNT_ID.to_owned()), display_name: Some("cohort".to_owned()) })
+}
+
+/// Keeps the page of the sorted bucket `names` that the request asks for, and returns the token for
+/// the next page.
+pub(super) fn select_bucket_page(
+    names: &mut Vec<String>,
+    request: &ListBucketsInput,
+) -> S3Result<Option<String>> {
+    let prefix = request.prefix.as_deref().unwrap_or_default();
+    names.retain(|name| {
+        name.starts_with(prefix) && Some(name) > request.continuation_token.as_ref()
+    });
+
+    let has_more = request.max_buckets.is_some() && truncate_page(names, request.max_buckets)?.1;
+    Ok(names.last().filter(|_| has_more).cloned())
 }
 
 fn encode(key: &str) -> String {

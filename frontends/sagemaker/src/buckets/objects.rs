@@ -23,7 +23,7 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use store::bucket_files::{BucketFileReader, FileEncryptor};
 use store::buckets::{
-    KEY_CONFLICT_MESSAGE, find_keys, has_files, is_valid_path, prepare_object_path,
+    DEFAULT_BUCKET, KEY_CONFLICT_MESSAGE, find_keys, has_files, is_valid_path, prepare_object_path,
     remove_empty_tree,
 };
 use store::objects::ATTRIBUTES_FOLDER;
@@ -33,6 +33,7 @@ use tokio::io::AsyncWriteExt;
 use tokio_stream::StreamExt;
 
 use super::checksums::{self, Checksums, checksums_in};
+use super::tags::{self, Tags};
 
 /// An object whose key ends with a slash is stored under this directory as a `FOLDER_OBJECT_FILE`,
 /// where jobs do not see it.
@@ -58,6 +59,8 @@ pub(super) struct StoredAttributes {
     pub(super) e_tag: String,
     pub(super) headers: BTreeMap<String, String>,
     pub(super) checksums: Checksums,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(super) tags: Tags,
     /// The multipart upload that created the object.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) upload: Option<String>,
@@ -107,6 +110,7 @@ impl LocalBuckets {
     pub(super) fn new(folder: &Path) -> io::Result<Self> {
         fs::create_dir_all(folder.join(ATTRIBUTES_FOLDER))?;
         fs::create_dir_all(folder.join(UPLOADS_FOLDER))?;
+        fs::create_dir_all(folder.join(DEFAULT_BUCKET))?;
         Ok(Self(folder.to_owned()))
     }
 
@@ -333,6 +337,23 @@ impl LocalBuckets {
         })
     }
 
+    /// Replaces an object's tags, and changes nothing else about it.
+    pub(super) fn set_tags(&self, path: &Path, tags: Tags) -> S3Result<()> {
+        let _lock = self.lock(path);
+        let object = self.open(path)?;
+        let attributes_path = self.attributes_path(path, &object.file.metadata);
+        let attributes = StoredAttributes { tags, ..object.attributes };
+
+        // Readers do not take the lock, so they must never see a partly written file.
+        let temp_file = tempfile::Builder::new()
+            .permissions(Permissions::from_mode(0o666))
+            .tempfile_in(self.0.join(UPLOADS_FOLDER))
+            .map_err(io_to_s3_error)?;
+        fs::write(&temp_file, serde_json::json!(attributes).to_string()).map_err(io_to_s3_error)?;
+        temp_file.as_file().sync_all().map_err(io_to_s3_error)?;
+        temp_file.persist(attributes_path).map(drop).map_err(|it| io_to_s3_error(it.error))
+    }
+
     /// Deletes an object if it exists. Its folder stays, because another request may be about to
     /// write there.
     pub(super) fn remove(
@@ -407,11 +428,20 @@ impl StoredAttributes {
             (STORED_HEADERS.contains(&name) || name.starts_with("x-amz-meta-"))
                 .then(|| (name.to_owned(), value))
         });
-        Self { headers: stored_headers.collect(), ..Self::default() }
+        Self {
+            headers: stored_headers.collect(),
+            tags: tags::from_header(headers),
+            ..Self::default()
+        }
     }
 }
 
 impl OpenObject {
+    /// Returns whether the file is encrypted. One that somebody copied into the folder is not.
+    pub(super) fn is_encrypted(&self) -> bool {
+        self.file.metadata.len() != self.bytes
+    }
+
     pub(super) fn e_tag(&self) -> Option<ETag> {
         Some(ETag::Strong(self.attributes.e_tag.clone()))
     }

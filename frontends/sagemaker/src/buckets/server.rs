@@ -1,5 +1,5 @@
 //! Implements the S3 operations on a local folder. The `s3s` crate handles the protocol and
-//! verifies signatures.
+//! verifies signatures. `settings/route.rs` creates buckets and serves their settings.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -11,10 +11,13 @@ use s3s::{S3, S3Request, S3Response, S3Result, s3_error};
 
 use super::access::S3RequestContext;
 use super::checksums::{self, with_checksums};
-use super::listing::{NULL_VERSION, shared_owner, truncate_page};
+use super::listing::{NULL_VERSION, select_bucket_page, shared_owner, truncate_page};
+use super::members::ENCRYPTION_HEADER;
 use super::objects::{
     self, LocalBuckets, StoredAttributes, WritePreconditions, io_to_s3_error, list_names,
 };
+use super::settings::{owner_grants, require_private_acl};
+use super::tags::{self, MAX_OBJECT_TAGS, Tags};
 
 type S3Reply<T> = S3Result<S3Response<T>>;
 
@@ -68,16 +71,6 @@ impl LocalBuckets {
 
 #[async_trait::async_trait]
 impl S3 for LocalBuckets {
-    async fn create_bucket(
-        &self,
-        request: S3Request<CreateBucketInput>,
-    ) -> S3Reply<CreateBucketOutput> {
-        // As in AWS's us-east-1 region, creating an existing bucket succeeds.
-        fs::create_dir_all(self.0.join(request.input.bucket))
-            .map_err(io_to_s3_error)
-            .and_then(empty_reply)
-    }
-
     async fn head_bucket(&self, request: S3Request<HeadBucketInput>) -> S3Reply<HeadBucketOutput> {
         self.bucket_path(&request.input.bucket).and_then(empty_reply)
     }
@@ -109,19 +102,14 @@ impl S3 for LocalBuckets {
         &self,
         request: S3Request<ListBucketsInput>,
     ) -> S3Reply<ListBucketsOutput> {
-        let ListBucketsInput { prefix, continuation_token, max_buckets, .. } = request.input;
         let context = S3RequestContext::from_extensions(&request.extensions)?;
         let records = context.authorization()?.records();
         let mut names = list_names(&self.0)?;
         names.retain(|name| {
-            name.starts_with(prefix.as_deref().unwrap_or_default())
-                && Some(name) > continuation_token.as_ref()
-                && self.bucket_path(name).is_ok()
-                && context.can_see_bucket(&records, name)
+            self.bucket_path(name).is_ok() && context.can_see_bucket(&records, name)
         });
 
-        let has_more = max_buckets.is_some() && truncate_page(&mut names, max_buckets)?.1;
-        let continuation_token = names.last().filter(|_| has_more).cloned();
+        let continuation_token = select_bucket_page(&mut names, &request.input)?;
         let buckets = names.into_iter().filter_map(|name| {
             let metadata = self.bucket_path(&name).ok()?.metadata().ok()?;
             let creation_date =
@@ -132,7 +120,7 @@ impl S3 for LocalBuckets {
             buckets: Some(buckets.collect()),
             continuation_token,
             owner: shared_owner(),
-            prefix,
+            prefix: request.input.prefix,
         })
     }
 
@@ -155,14 +143,6 @@ impl S3 for LocalBuckets {
         request: S3Request<ListObjectVersionsInput>,
     ) -> S3Reply<ListObjectVersionsOutput> {
         self.run_blocking(move |buckets| buckets.list_versions(request.input)).await.and_then(reply)
-    }
-
-    /// Responds without a status, which means that versioning was never enabled.
-    async fn get_bucket_versioning(
-        &self,
-        request: S3Request<GetBucketVersioningInput>,
-    ) -> S3Reply<GetBucketVersioningOutput> {
-        self.bucket_path(&request.input.bucket).and_then(empty_reply)
     }
 
     async fn get_object(&self, request: S3Request<GetObjectInput>) -> S3Reply<GetObjectOutput> {
@@ -202,6 +182,10 @@ impl S3 for LocalBuckets {
 
         headers.entry("content-type".into()).or_insert_with(|| "binary/octet-stream".into());
         headers.insert("accept-ranges".into(), "bytes".into());
+        if object.is_encrypted() {
+            headers.insert(ENCRYPTION_HEADER.into(), ServerSideEncryption::AES256.into());
+        }
+
         let wants_checksums = input.checksum_mode.is_some() || input.part_number.is_some();
         if let Some(checksum_kind) =
             checksum_kind.filter(|_| wants_checksums && !checksums.is_empty())
@@ -229,6 +213,15 @@ impl S3 for LocalBuckets {
     }
 
     async fn head_object(&self, request: S3Request<HeadObjectInput>) -> S3Reply<HeadObjectOutput> {
+        let overridden_headers = HeadObjectOutput {
+            cache_control: request.input.response_cache_control.clone(),
+            content_disposition: request.input.response_content_disposition.clone(),
+            content_encoding: request.input.response_content_encoding.clone(),
+            content_language: request.input.response_content_language.clone(),
+            content_type: request.input.response_content_type.clone(),
+            expires: request.input.response_expires.clone(),
+            ..Default::default()
+        };
         let request = request.map_input(|input| GetObjectInput {
             bucket: input.bucket,
             key: input.key,
@@ -248,7 +241,7 @@ impl S3 for LocalBuckets {
             last_modified: output.last_modified,
             content_length: output.content_length,
             content_range: output.content_range,
-            ..Default::default()
+            ..overridden_headers
         }))
     }
 
@@ -306,12 +299,62 @@ impl S3 for LocalBuckets {
         Ok(response)
     }
 
-    /// Returns no tags. The `aws` CLI requests them before copying a large object.
     async fn get_object_tagging(
         &self,
         request: S3Request<GetObjectTaggingInput>,
     ) -> S3Reply<GetObjectTaggingOutput> {
-        self.open(&self.object_path(&request.input.bucket, &request.input.key)?)
+        let input = request.input;
+        let object = self.open_object(&input.bucket, &input.key, input.version_id.as_deref())?;
+        reply(GetObjectTaggingOutput {
+            tag_set: tags::to_tag_set(object.attributes.tags),
+            version_id: None,
+        })
+    }
+
+    async fn put_object_tagging(
+        &self,
+        request: S3Request<PutObjectTaggingInput>,
+    ) -> S3Reply<PutObjectTaggingOutput> {
+        let input = request.input;
+        require_null_version(input.version_id.as_deref())?;
+        let path = self.object_path(&input.bucket, &input.key)?;
+        let tags = tags::from_tag_set(&input.tagging.tag_set, MAX_OBJECT_TAGS)?;
+        self.run_blocking(move |buckets| buckets.set_tags(&path, tags)).await.and_then(empty_reply)
+    }
+
+    async fn delete_object_tagging(
+        &self,
+        request: S3Request<DeleteObjectTaggingInput>,
+    ) -> S3Reply<DeleteObjectTaggingOutput> {
+        let input = request.input;
+        require_null_version(input.version_id.as_deref())?;
+        let path = self.object_path(&input.bucket, &input.key)?;
+        self.run_blocking(move |buckets| buckets.set_tags(&path, Tags::new()))
+            .await
+            .and_then(empty_reply)
+    }
+
+    async fn get_object_acl(
+        &self,
+        request: S3Request<GetObjectAclInput>,
+    ) -> S3Reply<GetObjectAclOutput> {
+        let input = request.input;
+        self.open_object(&input.bucket, &input.key, input.version_id.as_deref())?;
+        reply(GetObjectAclOutput {
+            grants: Some(owner_grants()),
+            owner: shared_owner(),
+            request_charged: None,
+        })
+    }
+
+    /// Accepts a private ACL, which every object already has.
+    async fn put_object_acl(
+        &self,
+        request: S3Request<PutObjectAclInput>,
+    ) -> S3Reply<PutObjectAclOutput> {
+        let input = request.input;
+        self.open_object(&input.bucket, &input.key, input.version_id.as_deref())?;
+        require_private_acl(&request.headers, input.access_control_policy.as_ref())
             .and_then(empty_reply)
     }
 
@@ -319,6 +362,7 @@ impl S3 for LocalBuckets {
         let body = request.input.body.take();
         let input = &request.input;
         let path = self.object_path(&input.bucket, &input.key)?;
+        // `members.rs` refuses the header, but an HTML form can have this member too.
         if input.write_offset_bytes.is_some() {
             return Err(s3_error!(NotImplemented, "objects cannot be appended to here"));
         }
@@ -351,6 +395,9 @@ impl S3 for LocalBuckets {
             self.create_pending(StoredAttributes { upload: None, ..source.attributes.clone() })?;
         if input.metadata_directive.is_some_and(|it| it.as_str() == MetadataDirective::REPLACE) {
             pending.attributes.headers = StoredAttributes::from_headers(&request.headers).headers;
+        }
+        if input.tagging_directive.is_some_and(|it| it.as_str() == TaggingDirective::REPLACE) {
+            pending.attributes.tags = tags::from_header(&request.headers);
         }
 
         let checksum_header =
@@ -504,6 +551,9 @@ impl S3 for LocalBuckets {
     ) -> S3Reply<AbortMultipartUploadOutput> {
         let input = request.input;
         let upload = self.open_upload(&input.bucket, &input.key, &input.upload_id)?;
+        require_precondition(
+            input.if_match_initiated_time.map(|time| time == *upload.started_at()),
+        )?;
         self.run_blocking(move |buckets| buckets.remove_upload(&upload)).await.and_then(empty_reply)
     }
 }

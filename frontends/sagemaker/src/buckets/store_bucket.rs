@@ -17,7 +17,7 @@ use store::{FileTree, ObjectInfo, Store, StoreError};
 
 use super::access::S3RequestContext;
 use super::layout::{is_strict, this_week};
-use super::listing::shared_owner;
+use super::listing::{select_bucket_page, shared_owner};
 use super::store_writes::{upload_receipts_folder, verify_and_store};
 
 /// The largest part of an upload. Clients send at most 10,000 parts.
@@ -119,8 +119,10 @@ impl S3 for StoreBucket {
         let names =
             std::collections::BTreeSet::from_iter(known_buckets.chain([context.shared_bucket()]));
 
-        let buckets = names.into_iter().filter(|name| context.can_see_bucket(&records, name));
-        let buckets = buckets.map(|name| Bucket {
+        let mut names =
+            Vec::from_iter(names.into_iter().filter(|name| context.can_see_bucket(&records, name)));
+        let continuation_token = select_bucket_page(&mut names, &request.input)?;
+        let buckets = names.into_iter().map(|name| Bucket {
             name: Some(name),
             creation_date: fixed_timestamp(),
             bucket_region: None,
@@ -128,8 +130,9 @@ impl S3 for StoreBucket {
         let buckets = Some(buckets.collect());
         Ok(S3Response::new(ListBucketsOutput {
             buckets,
+            continuation_token,
             owner: shared_owner(),
-            ..Default::default()
+            prefix: request.input.prefix,
         }))
     }
 

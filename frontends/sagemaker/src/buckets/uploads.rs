@@ -39,6 +39,10 @@ impl ActiveUpload {
         }
     }
 
+    pub(super) fn started_at(&self) -> &Timestamp {
+        &self.head.modified
+    }
+
     /// Returns the header name of the checksum that is computed for every part.
     pub(super) fn checksum_header(&self) -> Option<String> {
         self.head.attributes.algorithm.as_deref().map(checksums::header_name)
@@ -268,6 +272,7 @@ impl LocalBuckets {
         Ok(StoredAttributes {
             e_tag: format!("{}-{}", api::hex(md5.finalize()), parts.len()),
             headers: upload.head.attributes.headers.clone(),
+            tags: upload.head.attributes.tags.clone(),
             checksums: header.and_then(|it| checksums::composite(&it, &sums)).unwrap_or_default(),
             parts: part_infos,
             ..StoredAttributes::default()
