@@ -104,6 +104,9 @@ fn series_are_forecast_by_an_endpoint_and_a_transform() {
         "{first_prediction}"
     );
 
+    let refusal = run_cli("optimize sales --data sales.csv").expect_code(2).stderr;
+    assert!(refusal.contains("cannot be optimised: it is a model of `cluster train`"), "{refusal}");
+
     // A batch transform sends the whole file to a forecast model in one request. For other models,
     // it would split the file.
     run_cli("transform sales --data sales.csv --output next.csv").expect_code(0);
@@ -113,4 +116,54 @@ fn series_are_forecast_by_an_endpoint_and_a_transform() {
         "{forecast_csv}"
     );
     assert_eq!(forecast_csv.lines().count(), 15);
+}
+
+fn is_promoted(day: usize) -> bool {
+    day * day * day % 17 < 5
+}
+
+/// Builds a table whose sales double during promotions. The days from `DAYS` on have no sales yet.
+fn promotions_csv(days: usize) -> String {
+    let rows = (0..days).map(|day| {
+        let (price, usual_sales) = if is_promoted(day) { (7.5, 200) } else { (9.9, 100) };
+        let sales = if day < DAYS { (usual_sales + day % 3).to_string() } else { String::new() };
+        format!("{},{sales},{price}\n", format_date(day))
+    });
+    format!("day,sales,price\n{}", String::from_iter(rows))
+}
+
+#[test]
+fn known_columns_reach_requests_and_transforms() {
+    if std::env::var("COHORT_TEST_PYTHON").is_err() {
+        return eprintln!("SKIPPED: Python packages: COHORT_TEST_PYTHON is not set");
+    }
+
+    let folder = &*new_scratch_dir();
+    let dir = folder.join(".cohort");
+    let run_cli = |line: &str| {
+        run(cluster_binary()
+            .args(line.split(' '))
+            .current_dir(folder)
+            .env("XDG_CONFIG_HOME", folder))
+    };
+
+    fs::write(folder.join("sales.csv"), promotions_csv(DAYS)).expect("written");
+    fs::write(folder.join("plan.csv"), promotions_csv(DAYS + 7)).expect("written");
+    let _cluster = cluster_up_with_slots(&dir, 2, &["--workers", "1"]);
+    wait_for_workers(&dir, 1);
+
+    run_cli("train sales.csv --target sales --horizon 7 --known price --trials 1 --deploy")
+        .expect_code(0);
+    let refusal = run_cli("predict sales --input sales.csv").stderr;
+    assert!(refusal.contains("has no row for 2023-05-21, expected the future values"), "{refusal}");
+
+    run_cli("transform sales --data plan.csv --output next.csv").expect_code(0);
+    let forecast_csv = fs::read_to_string(folder.join("next.csv")).expect("an output");
+    let is_high = |line: &str| {
+        let score = line.split(',').nth(1).and_then(|cell| cell.parse::<f64>().ok());
+        score.expect("a score") > 150.0
+    };
+    let high_days = Vec::from_iter(forecast_csv.lines().skip(1).map(is_high));
+    assert_eq!(high_days, Vec::from_iter((DAYS..DAYS + 7).map(is_promoted)), "{forecast_csv}");
+    assert!(high_days.contains(&true) && high_days.contains(&false));
 }

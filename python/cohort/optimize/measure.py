@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import itertools
-import statistics
 import time
 from collections.abc import Callable
 from contextlib import AbstractContextManager
@@ -28,8 +27,11 @@ class Timings:
 
     medians: list[float]
     p99_latencies: list[float]
-    # The median speedup across rounds.
-    speedup: float
+
+    @property
+    def speedup(self) -> float:
+        """The ratio of the medians, so that it agrees with the times shown beside it."""
+        return self.medians[0] / self.medians[1]
 
 
 def measure(invokers: list[InvokerFactory], inputs: list[Any]) -> Timings:
@@ -51,12 +53,7 @@ def measure(invokers: list[InvokerFactory], inputs: list[Any]) -> Timings:
                     latencies.append(time.perf_counter() - start)
             turns[model_index].append(latencies)
 
-    median = statistics.median
-    all_latencies = [numpy.concatenate(samples) for samples in turns]
-    return Timings(
-        [float(numpy.median(samples)) for samples in all_latencies],
-        [float(numpy.percentile(samples, 99)) for samples in all_latencies],
-        median(
-            median(original) / median(optimized) for original, optimized in zip(*turns, strict=True)
-        ),
-    )
+    # Each turn counts once. Pooling the calls would favour the turns in which the host was fast.
+    medians = [float(numpy.median([numpy.median(turn) for turn in it])) for it in turns]
+    p99_latencies = [float(numpy.percentile(numpy.concatenate(it), 99)) for it in turns]
+    return Timings(medians, p99_latencies)

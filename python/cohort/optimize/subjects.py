@@ -13,6 +13,7 @@ from typing import Any
 import numpy
 import onnx
 
+from ..algorithms import ALGORITHM_FILE
 from ..serving import calls, graphs, optimized
 from ..serving.handler import Handler
 from ..serving.script import list_files
@@ -45,11 +46,26 @@ class OptimizationTarget:
         """Checks that the compared responses came from the graphs and not from the original model."""
 
 
+def check_convertible(root: Path, model: object) -> None:
+    """Rejects the models of Cohort's Python algorithms that hold nothing to convert, before any request is sent."""
+    marker = root / ALGORITHM_FILE
+    if not marker.exists() or observe.find_methods(model, []):
+        return
+
+    with contextlib.suppress(ValueError, KeyError, TypeError):
+        algorithm = json.loads(marker.read_text())["cohort_module"]
+        origin = {"automl": "`cluster train`", "flow": "a flow"}.get(algorithm, f"`{algorithm}`")
+        raise OptimizationError(
+            f"it is a model of {origin}, which cannot be converted to ONNX: deploy it as it is"
+        )
+
+
 class HandlerModel(OptimizationTarget):
     """A model served by Python handler functions."""
 
     def __init__(self, root: Path, accept: str, check_tolerance: float) -> None:
         self.handler = Handler(root)
+        check_convertible(root, self.handler.model)
         self.accept = accept
         # The tolerance of the replicas' random-input check. It is nonzero only for a compiled model archive.
         self.slack = check_tolerance

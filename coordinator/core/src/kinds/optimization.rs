@@ -33,6 +33,8 @@ pub const KIND_OPTIMIZATION: &str = "optimization";
 /// The metadata key that names the version that an optimised model was made from.
 pub const ORIGINAL_MODEL_KEY: &str = "optimized_from";
 const IMPORT_TASK_NAME: &str = "import";
+const AUTOML_REASON: &str = "it is a model of `cluster train`, whose data preparation and ensemble \
+    cannot be converted to ONNX: deploy it as it is";
 
 /// The record kind for model optimisations.
 #[derive(Debug)]
@@ -144,6 +146,9 @@ impl Kind for Optimization {
         ) {
             (_, Some(original)) => Some(format!("it is already optimised: use `{original}`")),
             (ModelState::Failed(reason), _) => Some(format!("it has no files: {reason}")),
+            (ModelState::Ready(files), _) if is_automl_model(&model_record, files) => {
+                Some(AUTOML_REASON.to_owned())
+            }
             (ModelState::Ready(files), _) => spec::unsupported_reason(files),
             (ModelState::Importing, _) => None,
         };
@@ -216,6 +221,14 @@ impl Kind for Optimization {
         }
         plan
     }
+}
+
+/// Returns whether `cluster train` made the model. Users can set the tag too, so this also looks
+/// for the seed that Cohort's own training jobs leave in the environment.
+fn is_automl_model(model: &RecordOf<Model>, files: &ModelFiles) -> bool {
+    let program = files.artifact.program.as_ref();
+    let has_seed = program.is_some_and(|program| program.environment.contains_key("COHORT_SEED"));
+    has_seed && model.tags.get("algorithm").is_some_and(|algorithm| algorithm == "automl")
 }
 
 /// Ensures that an optimised copy cannot bypass a rejection or an approval policy. If the target
