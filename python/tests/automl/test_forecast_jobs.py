@@ -184,6 +184,7 @@ def test_sparse_demand_is_forecast_as_zero_but_a_busy_new_shop_is_not(tmp_path):
     table = daily_table((rng.random((12, 120)) < 0.2) * rng.integers(1, 9, (12, 120)))
     model = Model(tmp_path, table)
     assert model.report["baseline"]["name"] == "always 0"
+    assert "--metric rmse" in model.report["warnings"][0]["message"]
     assert model.report["test"]["mae"] == model.report["baseline"]["test"]["mae"]
 
     predictions = model.predict(table)

@@ -119,12 +119,20 @@ class ForecastTraining(Training):
         report["importances"] = [(name, float(name == target)) for name in self.rows.origins]
 
         message = f"no trained model was clearly better in validation, so the forecast uses the simple method `{method}`"
+        is_mostly_zero = self.metric == "mae" and numpy.mean(scores == 0) > 0.5
         if self.forecaster.known:
             message += ", which ignores the known columns"
-        if self.metric == "mae" and numpy.mean(scores == 0) > 0.5:
+        if is_mostly_zero:
             message += "; it is mostly 0, so use --metric rmse if you need the mean"
-        self.job.log(f"note: {message}")
-        self.rows.report["notes"].append(message)
+
+        if self.forecaster.known or is_mostly_zero:
+            self.job.log(f"warning: {message}")
+            self.rows.report["warnings"].append(
+                {"column": "", "kind": "method", "message": message}
+            )
+        else:
+            self.job.log(f"note: {message}")
+            self.rows.report["notes"].append(message)
 
     def scored(self, split: ForecastSplit, scores: numpy.ndarray) -> ScoredSplit:
         quantiles = self.forecaster.quantiles(split.lagged, scores)
