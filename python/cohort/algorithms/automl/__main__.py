@@ -144,6 +144,10 @@ def collect_metrics(report: dict[str, Any]) -> dict[str, float]:
     metrics |= compare_with_baseline(compared, report["test"], baseline)
     if compared in intervals:
         metrics["score_low"], metrics["score_high"] = intervals[compared]
+    if "seasonal_baseline" in report:
+        strongest = compare_with_baseline(compared, report["test"], report["baseline"]["test"])
+        metrics[f"strongest_baseline:{compared}"] = strongest["baseline"]
+        metrics[f"strongest_gain:{compared}"] = strongest["gain"]
     return metrics
 
 
