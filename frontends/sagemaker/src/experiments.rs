@@ -1,7 +1,6 @@
 //! SageMaker Experiments. An experiment maps to a cluster experiment, a trial component to a run,
 //! and a trial to a group of runs.
 
-pub(crate) mod artifacts;
 pub(crate) mod catalog;
 pub(crate) mod component;
 mod components;
@@ -15,7 +14,6 @@ pub(crate) mod trials;
 use api::tracking::{ExperimentEdit, KIND_EXPERIMENT};
 use client::ClientError;
 use coordinator_core::kinds::Kind;
-use coordinator_core::kinds::artifact::Artifact;
 use coordinator_core::kinds::trial::Trial;
 use serde_json::{Value, json};
 
@@ -32,7 +30,7 @@ use crate::search::{self, SearchResource};
 use crate::values::{self, get_str};
 
 /// The operations that [`handle_operation`] supports.
-pub(crate) const OPERATIONS: [&str; 23] = [
+pub(crate) const OPERATIONS: [&str; 17] = [
     "CreateExperiment",
     "DeleteExperiment",
     "DescribeExperiment",
@@ -50,20 +48,10 @@ pub(crate) const OPERATIONS: [&str; 23] = [
     "DisassociateTrialComponent",
     "ListTrialComponents",
     "UpdateTrialComponent",
-    "CreateArtifact",
-    "DeleteArtifact",
-    "DescribeArtifact",
-    "AddAssociation",
-    "DeleteAssociation",
-    "ListAssociations",
 ];
 
 pub(crate) async fn handle_operation(call: OperationCall<'_>) -> Result<Value> {
     let OperationCall { api, caller, operation, request } = call;
-    if operation.contains("Artifact") || operation.contains("Association") {
-        return artifacts::answer(call).await;
-    }
-
     let catalog = ExperimentCatalog::read(api).await?;
     if operation.contains("TrialComponent") {
         return components::handle_operation(call, &catalog).await;
@@ -154,10 +142,6 @@ pub(crate) async fn find_tags(
             let id = if run.workload.is_some() { format!("@{}", run.id) } else { run.id };
             Ok(Some((run.kind, id, run.tags)))
         }
-        Artifact::NAME => {
-            let record = api.client.record::<Artifact>(name).await?;
-            Ok(Some((Artifact::NAME, record.id, record.tags)))
-        }
-        _ => Ok(None),
+        _ => crate::lineage::find_tags(api, arn_type, name).await,
     }
 }

@@ -93,3 +93,23 @@ pairs = [
 for entry in [*inputs, output]:
     same(pairs.count((entry["SourceArn"], entry["DestinationArn"])), 1)
 refused("ResourceNotFound", sagemaker.query_lineage, StartArns=[artifact["ArtifactArn"] + "0"])
+
+# A package has an approval action and a group context.
+sagemaker.update_model_package(ModelPackageArn=package, ModelApprovalStatus="Approved")
+[approval] = sagemaker.list_actions(SourceUri=package)["ActionSummaries"]
+same(ascendants(LineageTypes=["Action"]), [approval["ActionArn"]])
+approval = sagemaker.describe_action(ActionName=approval["ActionName"])
+same(approval["Properties"], {"ModelApprovalStatus": "Approved"})
+refused("is derived", sagemaker.delete_action, ActionName=approval["ActionName"])
+
+group_arn = package.replace("model-package/nightly/1", "model-package-group/nightly")
+[group] = sagemaker.list_contexts(SourceUri=group_arn)["ContextSummaries"]
+upstream = sagemaker.query_lineage(StartArns=[group["ContextArn"]], Direction="Ascendants")
+assert job in [vertex["Arn"] for vertex in upstream["Vertices"]], upstream
+
+# A query passes from an added association into the derived ones.
+audit = sagemaker.create_action(ActionName="audit", ActionType="Audit", Source={"SourceUri": "a"})
+sagemaker.add_association(SourceArn=artifact["ArtifactArn"], DestinationArn=audit["ActionArn"])
+upstream = sagemaker.query_lineage(StartArns=[audit["ActionArn"]], Direction="Ascendants")
+jobs = [vertex["Arn"] for vertex in upstream["Vertices"] if vertex["Type"] == "TrainingJob"]
+same(jobs, [job])

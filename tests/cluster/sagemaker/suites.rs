@@ -28,7 +28,7 @@ fn run_suite(scripts: &[&str]) {
 
 #[test]
 fn buckets_model_packages_labeling_jobs_and_manifests_behave_as_on_aws() {
-    run_suite(&["buckets", "registry", "labeling", "manifests"]);
+    run_suite(&["buckets", "registry", "labeling", "manifests", "lineage_entities"]);
 }
 
 #[test]

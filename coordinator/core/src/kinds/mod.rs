@@ -58,6 +58,7 @@ kinds! {
     mod logged_model: LoggedModel;
     mod trial: Trial;
     mod artifact: Artifact;
+    mod lineage: LineageEntity, Association;
     mod model: Model;
     mod model_group: ModelGroup;
     mod model_card: ModelCard;
@@ -74,6 +75,7 @@ kinds! {
     mod flow: Flow;
     mod image: Image;
     mod function: Function;
+    mod iam: IamRole, IamPolicy;
     mod notebook: Notebook, LifecycleConfig;
     mod backup: BackupSchedule;
     mod team: User, Project, ApiKey, Bucket, Roles, ClosedLocations, WorkerIdentity, Invitation;

@@ -29,7 +29,7 @@ pub(super) const VERBATIM_FIELDS: [&str; 3] = ["StartTime", "EndTime", "Metadata
 
 /// The key prefix of the tag that exposes an artifact's URI to the other frontends. The artifact's
 /// name follows.
-pub(super) const ARTIFACT_TAG_PREFIX: &str = "sagemaker.artifact.";
+pub(crate) const ARTIFACT_TAG_PREFIX: &str = "sagemaker.artifact.";
 
 /// The tag in which MLflow stores a description.
 pub(crate) const DESCRIPTION_TAG: &str = "mlflow.note.content";
