@@ -187,7 +187,9 @@ impl RuleEvaluator {
         let threshold = self.rule.threshold;
         let train_loss = if self.is_paired() { self.history.take_training_loss()? } else { 0.0 };
         let history = &mut self.history;
-        let with_tolerance = |base: f64| base + base.abs() * percent / 100.0;
+        // A loss that has diverged to NaN is worse than any limit.
+        let is_clearly_above =
+            |base: f64| value.is_nan() || value > base + base.abs() * percent / 100.0;
 
         let problem = match self.check {
             RuleCheck::LossNotDecreasing if value.is_finite() => {
@@ -222,7 +224,7 @@ impl RuleEvaluator {
                 }
 
                 let (best_mean, earlier_loss) = best?;
-                (value > with_tolerance(best_mean) && train_loss < earlier_loss).then(|| {
+                (is_clearly_above(best_mean) && train_loss < earlier_loss).then(|| {
                     let [best_mean, earlier_loss, current_loss] = [best_mean, earlier_loss, train_loss].map(shown);
                     format!(
                         ", more than {percent} % above its best mean of {best_mean}, while the training loss has \
@@ -251,7 +253,7 @@ impl RuleEvaluator {
                         )
                     })
             }
-            RuleCheck::ValidationGap => (value > with_tolerance(train_loss)).then(|| {
+            RuleCheck::ValidationGap => is_clearly_above(train_loss).then(|| {
                 format!(", more than {percent} % above the training loss of {}", shown(train_loss))
             }),
             RuleCheck::VanishingGradient => {
@@ -389,10 +391,7 @@ impl RuleEvaluator {
 
         match comparison {
             _ if !is_final => format!("it is monitoring {subject}"),
-            Some(comparison)
-                if comparison.margin
-                    < (comparison.previous_mean - comparison.recent_mean).abs() =>
-            {
+            Some(comparison) if !comparison.is_within_noise() => {
                 format!("it monitored {subject}: {}", describe_means(*comparison))
             }
             Some(comparison) => {

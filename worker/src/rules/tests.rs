@@ -209,6 +209,51 @@ fn a_plateau_is_found_through_noise() {
 }
 
 #[test]
+fn a_rising_loss_is_found_at_any_rate_and_scale() {
+    let is_found = |losses: Vec<f64>| {
+        SimulatedRun::new("loss-not-decreasing", false).with_values("loss", losses).has_finding()
+    };
+
+    for rate in [1.001, 1.02, 1.2, 1.44, 2.0, 10.0, 1e6, 1e100_f64] {
+        for scale in [1e-200, 1.0, 1e200] {
+            let growing = (0..30).map(|step| scale * rate.powi(step));
+            assert!(is_found(growing.collect()), "{scale} * {rate}^step");
+        }
+        let rising_to_zero = (0..30).map(|step| -rate.powi(-step));
+        assert!(is_found(rising_to_zero.collect()), "-{rate}^-step");
+    }
+
+    let mut noise = noise(1);
+    assert!(is_found((0..200).map(|step| 1.44_f64.powi(step) * noise().exp()).collect()));
+    assert!(is_found((0..200).map(|step| (-1.44_f64).powi(step)).collect()));
+    assert!(is_found((0..200).map(|step| 1.44_f64.powi(step) - 1e9).collect()));
+
+    let late_explosion = (1..=400).map(|step| power_law(step) + 1.5_f64.powf(step as f64 - 200.0));
+    assert!(is_found(late_explosion.collect()));
+}
+
+#[test]
+fn a_steep_fall_is_neither_a_finding_nor_noise() {
+    for (sign, rate) in [(1.0, 0.5_f64), (-1.0, 1.44)] {
+        let losses = (0..200).map(|step| sign * rate.powi(step));
+        let run = SimulatedRun::new("loss-not-decreasing", false).with_values("loss", losses);
+        let (state, text) = run.final_verdict();
+        assert_eq!(state, RuleState::Watching, "{text}");
+        assert!(!text.contains("noise"), "{text}");
+    }
+}
+
+#[test]
+fn a_diverged_validation_loss_is_found() {
+    for rule in ["overfitting", "overtraining", "validation-gap"] {
+        for diverged in [1e300, f64::INFINITY, f64::NAN] {
+            let losses = |step: f64| (-step, if step < 10.0 { -step } else { diverged });
+            assert!(SimulatedRun::new(rule, false).losses(30, losses).has_finding(), "{rule}");
+        }
+    }
+}
+
+#[test]
 fn restart_is_not_a_plateau() {
     let steps = |mut run: SimulatedRun, steps: std::ops::Range<u64>| {
         steps.for_each(|step| run.watcher.observe_point("train:loss", Some(step), power_law(step)));

@@ -2,6 +2,9 @@
 //!
 //! Compares the mean of the last quarter of the values with the mean of the quarter before. The
 //! windows grow during training, because a loss decreases more and more slowly.
+//!
+//! A steep trend inflates the variance within a window, and so passes for noise. A second test
+//! therefore uses only the order of the values, which makes it independent of their scale.
 
 /// At this many blocks, adjacent pairs are merged.
 const MAX_BLOCKS: usize = 512;
@@ -10,6 +13,8 @@ const MAX_BLOCKS: usize = 512;
 const MARGIN_STANDARD_ERRORS: f64 = 3.5;
 /// Divided by the sample size and added to the margin, because small samples estimate noise poorly.
 const SMALL_SAMPLE_PENALTY: f64 = 30.0;
+/// The order of the values shows a trend if chance would produce it less often than this.
+const ORDER_SIGNIFICANCE: f64 = 1e-5;
 
 #[derive(Clone, Copy, Default)]
 struct BlockStats {
@@ -46,15 +51,41 @@ pub(super) struct WindowComparison {
     pub(super) recent_mean: f64,
     pub(super) window: u64,
     /// The largest decrease that noise could hide.
-    pub(super) margin: f64,
+    margin: f64,
+    /// Whether too many recent values lie above all previous ones for it to be chance.
+    has_new_highs: bool,
+    /// Whether too many recent values lie below all previous ones for it to be chance.
+    has_new_lows: bool,
 }
 
 impl WindowComparison {
     /// Returns whether the mean fell by at most `percent`, even allowing for noise.
     pub(super) fn is_flat(self, percent: f64) -> bool {
-        self.previous_mean - self.recent_mean + self.margin
+        let hidden_decrease = if self.has_new_highs { 0.0 } else { self.margin };
+        self.previous_mean - self.recent_mean + hidden_decrease
             <= self.previous_mean.abs() * percent / 100.0
     }
+
+    /// Returns whether noise can explain the difference between the means.
+    pub(super) fn is_within_noise(self) -> bool {
+        let difference = (self.previous_mean - self.recent_mean).abs();
+        difference <= self.margin && !self.has_new_highs && !self.has_new_lows
+    }
+}
+
+/// Returns whether significantly many of `recent` exceed all of `previous` (Rosenbaum's test).
+/// Both windows have the same length. A `sign` of -1 looks for lower values instead.
+fn exceeds_significantly(previous: &[BlockStats], recent: &[BlockStats], sign: f64) -> bool {
+    let signed_mean = |block: &BlockStats| sign * block.mean();
+    let previous_extreme = previous.iter().map(signed_mean).fold(f64::NEG_INFINITY, f64::max);
+    let exceeding_count = recent.iter().filter(|it| signed_mean(it) > previous_extreme).count();
+
+    // Without a trend, every order of the blocks is equally likely.
+    let length = recent.len();
+    let chance: f64 = (0..exceeding_count)
+        .map(|rank| (length - rank) as f64 / (2 * length - rank) as f64)
+        .product();
+    chance < ORDER_SIGNIFICANCE
 }
 
 #[derive(Default)]
@@ -94,6 +125,9 @@ impl Trend {
         let start = self.blocks.len().checked_sub(window_blocks.checked_mul(2)?)?;
 
         let (previous, recent) = self.blocks[start..].split_at(window_blocks);
+        let has_new_highs = exceeds_significantly(previous, recent, 1.0);
+        let has_new_lows = exceeds_significantly(previous, recent, -1.0);
+
         let previous = BlockStats::combine(previous);
         let recent = BlockStats::combine(recent);
         let margin = (MARGIN_STANDARD_ERRORS + SMALL_SAMPLE_PENALTY / recent.count)
@@ -103,6 +137,8 @@ impl Trend {
             recent_mean: recent.mean(),
             window: recent.count as u64,
             margin,
+            has_new_highs,
+            has_new_lows,
         })
     }
 }
