@@ -100,7 +100,14 @@ fn a_job_file_can_describe_a_command() {
         "{rejection:?}"
     );
 
-    fs::write(&file, format!("name = \"x\"\n{job_toml}")).expect("written");
+    fs::write(&file, format!("name = \"on-top\"\n{job_toml}")).expect("written");
+    let output = submit(&["--json"]).expect_code(0);
+    assert!(output.stdout.contains(r#""name":"on-top""#), "{output:?}");
+
+    let rejection = submit(&["--set", "run.name=inside"]).expect_code(2);
+    assert!(rejection.stderr.contains(r#"but "inside" in [run]: remove one"#), "{rejection:?}");
+
+    fs::write(&file, format!("seed = 1\n{job_toml}")).expect("written");
     let rejection = submit(&[]).expect_code(2);
-    assert!(rejection.stderr.contains("move `name` into [run]"), "{rejection:?}");
+    assert!(rejection.stderr.contains("move `seed` into [run]"), "{rejection:?}");
 }

@@ -22,15 +22,32 @@ pub fn take_command_table(
     let origin = args.job.path.display();
     api::job::apply_overrides(&mut file, &args.job.overrides)?;
     let usage_error = |problem: String| CliError::usage(format!("`{origin}`: {problem}"));
-    let Some(toml::Value::Table(table)) = file.remove(command) else {
+    let Some(toml::Value::Table(mut table)) = file.remove(command) else {
         return Err(usage_error(format!("`{command}` must be a table: write [{command}]")));
     };
+    move_top_level_name(&mut file, &mut table, command).map_err(usage_error)?;
     if let Some(other) = file.keys().next() {
         return Err(usage_error(format!(
             "a file with [{command}] cannot have other sections: move `{other}` into [{command}], or remove it"
         )));
     }
     Ok((format!("`{origin}`"), table))
+}
+
+/// Moves a `name` at the top of a file, where the job files of built-in algorithms have it, into
+/// the `[COMMAND]` table.
+pub fn move_top_level_name(
+    file: &mut toml::Table,
+    table: &mut toml::Table,
+    command: &str,
+) -> Result<(), String> {
+    let Some(name) = file.remove("name") else { return Ok(()) };
+    match table.insert("name".to_owned(), name.clone()) {
+        Some(other_name) if other_name != name => Err(format!(
+            "`name` is {name} at the top of the file, but {other_name} in [{command}]: remove one"
+        )),
+        _ => Ok(()),
+    }
 }
 
 /// Parses a `[COMMAND]` table as the options of `cluster COMMAND`, followed by `positionals`.

@@ -13,9 +13,11 @@ use client::ClusterClient;
 use coordinator_core::kinds::endpoint::EndpointRecord;
 use coordinator_core::kinds::model::{self, ModelState};
 use coordinator_core::kinds::recommendation::{MAX_SAMPLE_BYTES, SampleRequests};
+use serde::Deserialize;
 use serde_json::Value;
 use store::capture_owner::is_from_other_cluster;
-use store::{BucketBackend, TransformInputs};
+use store::keys::MODEL_DESCRIPTOR;
+use store::{BucketBackend, Store, TransformInputs};
 
 use crate::commands::models;
 use crate::error::{CliError, Result};
@@ -29,6 +31,20 @@ const MAX_CAPTURE_FILES: usize = 50;
 /// The inference id of the synthetic rows that monitors send to a model
 /// (`python/cohort/monitor/capture.py`).
 const MONITOR_INFERENCE_ID: &str = "cohort-clarify";
+
+/// The image for a model whose description cannot be read from this host. The model scales it.
+const FALLBACK_IMAGE_SHAPE: ImageShape = ImageShape { width: 32, height: 32, channels: 1 };
+/// A model's description can come from a user, and the image is built in memory.
+const MAX_IMAGE_SIDE: u32 = 8_192;
+const MAX_DESCRIPTOR_BYTES: u64 = 64 << 20;
+
+/// The size of the images that a classifier was trained on.
+#[derive(Clone, Copy, Deserialize)]
+struct ImageShape {
+    width: u32,
+    height: u32,
+    channels: u32,
+}
 
 /// Reads one request from each file. All must have the same content type.
 pub(super) fn from_files(files: &[PathBuf], content_type: Option<&str>) -> Result<SampleRequests> {
@@ -82,14 +98,16 @@ pub(super) async fn default_samples(
     let (content_type, body, description) = match model::state(&version) {
         ModelState::Ready(files) if files.algorithm == "transformer" => {
             let body = br#"{"prompt": "Once upon a time", "max_tokens": 16}"#;
-            ("application/json", body.to_vec(), "a short prompt and 16 tokens")
+            ("application/json", body.to_vec(), "a short prompt and 16 tokens".to_owned())
         }
         ModelState::Ready(files) if files.algorithm == "image-classification" => {
-            let black_image = image::GrayImage::new(32, 32);
-            let mut body = Cursor::new(Vec::new());
-            let encode_result = black_image.write_to(&mut body, image::ImageFormat::Png);
-            encode_result.map_err(|error| CliError::internal(error.to_string()))?;
-            ("image/png", body.into_inner(), "a black image of 32 x 32 pixels")
+            let shape =
+                read_image_shape(store, &files.artifact.key).await.unwrap_or_else(|error| {
+                    eprintln!("warning: cannot read the size of the model's images: {error}");
+                    FALLBACK_IMAGE_SHAPE
+                });
+            let description = format!("a black image of {} x {} pixels", shape.width, shape.height);
+            ("image/png", encode_black_image(shape)?, description)
         }
         _ => {
             let message = format!("there is no request for `{model}`");
@@ -99,6 +117,28 @@ pub(super) async fn default_samples(
 
     eprintln!("using a synthetic request, {description}; pass real ones with --input");
     Ok(SampleRequests { content_type: content_type.into(), bodies: vec![STANDARD.encode(body)] })
+}
+
+async fn read_image_shape(store: &StoreSection, model_key: &str) -> Result<ImageShape> {
+    let key = format!("{model_key}/{MODEL_DESCRIPTOR}");
+    let json = Store::open(store, &store.uri)?.get_bounded(&key, MAX_DESCRIPTOR_BYTES).await?;
+    let descriptor: Value =
+        store::parse_descriptor(&json).map_err(|error| CliError::usage(error.to_string()))?;
+
+    let shape = ImageShape::deserialize(&descriptor["parameters"]["geometry"]).ok();
+    let is_valid_side = |side| (1..=MAX_IMAGE_SIDE).contains(&side);
+    shape.filter(|it| is_valid_side(it.width) && is_valid_side(it.height)).ok_or_else(|| {
+        CliError::usage(format!("`{key}` has no size of 1 to {MAX_IMAGE_SIDE} pixels per side"))
+    })
+}
+
+fn encode_black_image(ImageShape { width, height, channels }: ImageShape) -> Result<Vec<u8>> {
+    let color_type = if channels == 1 { image::ColorType::L8 } else { image::ColorType::Rgb8 };
+    let mut png = Cursor::new(Vec::new());
+    image::DynamicImage::new(width, height, color_type)
+        .write_to(&mut png, image::ImageFormat::Png)
+        .map_err(|error| CliError::internal(error.to_string()))?;
+    Ok(png.into_inner())
 }
 
 /// Returns the requests in the newest capture file that has any.

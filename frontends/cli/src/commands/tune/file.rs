@@ -68,6 +68,11 @@ pub(super) async fn read_search_file(
         keys.extend(section_table);
     }
 
+    // Without a program, the rest of the file is a job, and the name is the job's.
+    if keys.contains_key("command") || keys.contains_key("image") {
+        table::move_top_level_name(&mut file, &mut keys, "run").map_err(usage_error)?;
+    }
+
     let tune = args_from_table(&origin, keys)?;
     if !tune.files.is_empty() || tune.show.is_some() || !tune.overrides.is_empty() {
         return Err(usage_error(
