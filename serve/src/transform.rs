@@ -10,6 +10,7 @@ mod ids;
 mod input;
 mod invoke;
 mod open_file;
+mod output_name;
 mod peers;
 mod records;
 mod rows;

@@ -58,6 +58,15 @@ struct InvocationError {
 impl ModelInvoker {
     /// Returns the output bytes for a group of records.
     pub(super) async fn transform_group(&self, group: &RecordGroup) -> Result<Vec<u8>, String> {
+        let output = self.predict_group(group).await?;
+        if let Some(note) = super::output_name::check_format(&self.batch, &output, group.is_first) {
+            let notes = ParseNotes { notes: vec![note], ..ParseNotes::default() };
+            super::record_remarks(&self.remarks, notes);
+        }
+        Ok(output)
+    }
+
+    async fn predict_group(&self, group: &RecordGroup) -> Result<Vec<u8>, String> {
         let all_records = 0..group.records.len();
         let batch = &self.batch;
         if all_records.is_empty() {
@@ -92,38 +101,24 @@ impl ModelInvoker {
 
         let is_single_record = group.format.max_records == 1;
         let failure = match result {
-            Ok(response) if needs_one_prediction_per_record(batch, &group.format) => match response
-                .split(all_records.len(), is_single_record)
-            {
-                Ok(predictions) => {
-                    if predictions.0 == RecordSyntax::Csv
-                        && group.is_first
-                        && group.format.header_row.is_some()
-                        && let Some(legend) = &self.legend
-                    {
-                        eprintln!("cluster: {legend}");
-                    }
+            Ok(response) if needs_one_prediction_per_record(batch, &group.format) => {
+                match response.split(all_records.len(), is_single_record) {
+                    Ok(predictions) => {
+                        if predictions.0 == RecordSyntax::Csv
+                            && group.is_first
+                            && group.format.header_row.is_some()
+                            && let Some(legend) = &self.legend
+                        {
+                            eprintln!("cluster: {legend}");
+                        }
 
-                    let lines = group.output_lines(batch, &predictions, self.has_known_fields)?;
-                    let has_explicit_format =
-                        batch.joins_input || batch.is_verbatim || batch.accept.is_some();
-                    if !has_explicit_format
-                        && lines.starts_with(b"{")
-                        && batch.output.ends_with(".csv")
-                    {
-                        let note = "the output is JSON Lines, although it is named .csv: `--accept text/csv` requests CSV, and `--join` adds the predictions to the rows";
-                        let notes = vec![note.to_owned()];
-                        super::record_remarks(
-                            &self.remarks,
-                            ParseNotes { notes, ..ParseNotes::default() },
-                        );
+                        return group.output_lines(batch, &predictions, self.has_known_fields);
                     }
-                    return Ok(lines);
+                    Err(message) => {
+                        InvocationError { message, is_retryable: false, may_be_bad_record: true }
+                    }
                 }
-                Err(message) => {
-                    InvocationError { message, is_retryable: false, may_be_bad_record: true }
-                }
-            },
+            }
             Ok(response) if batch.adds_ids => {
                 let predictions =
                     response.split_all().map_err(|message| format!("{location}: {message}"))?;
