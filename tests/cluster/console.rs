@@ -1,5 +1,7 @@
 //! Tests the web console in a browser, and its handling of cross-site requests.
 
+mod notices;
+
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::process::Command;

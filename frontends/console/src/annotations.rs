@@ -1,5 +1,5 @@
 //! Annotates records for display with the reason they are waiting and the title of their
-//! experiment.
+//! experiment, and drops an approval status that nothing waits for.
 
 use std::collections::BTreeMap;
 
@@ -20,6 +20,7 @@ pub(crate) async fn wait_reasons(context: &RequestContext) -> WaitReasons {
 
 pub(crate) async fn annotate(context: &RequestContext, entries: &mut [ListEntry]) {
     context.client.annotate_wait_reasons(entries).await;
+    crate::model::drop_irrelevant_approvals(context, entries).await;
 
     let mut titles = BTreeMap::<String, String>::new();
     for ListEntry { row, .. } in entries {

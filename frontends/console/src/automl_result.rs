@@ -30,12 +30,20 @@ const MAX_FILE_BYTES: u64 = 8 << 20;
 /// The limit for lists of warnings, notes and candidates.
 const MAX_LIST_ITEMS: usize = 50;
 const MAX_CLASSES: usize = 6;
+/// The metrics that describe only the positive class of a binary target.
+const POSITIVE_CLASS_METRICS: [&str; 3] = ["precision", "recall", "f1"];
+/// A step's copy of a warning may be truncated, so only this many characters are compared.
+const COMPARED_WARNING_CHARS: usize = 100;
 
 /// Maps the `cluster train` flags that appear in job messages to the form's labels.
-const FIELD_LABELS: [(&str, &str); 7] = [
+const FIELD_LABELS: [(&str, &str); 11] = [
     ("--keep", "Keep"),
     ("--ignore", "Exclude"),
     ("--split-time", "Split by time"),
+    ("--split-group", "Split by group"),
+    ("--positive", "Positive class"),
+    ("--weight", "Weight"),
+    ("--known", "Known"),
     ("--horizon", "Horizon"),
     ("--time-column", "Time column"),
     ("--series", "Series"),
@@ -43,6 +51,8 @@ const FIELD_LABELS: [(&str, &str); 7] = [
 ];
 
 type Scores = BTreeMap<String, Option<f64>>;
+/// The bounds of a 95 % confidence interval.
+type Interval = [Option<f64>; 2];
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
@@ -58,12 +68,20 @@ struct AutoMlReport {
     metric: String,
     validation: Scores,
     test: Scores,
+    /// The confidence intervals of the test scores.
+    intervals: BTreeMap<String, Option<Interval>>,
+    other_splits: Vec<OtherSplit>,
+    check: Option<QualityCheck>,
+    #[serde(rename = "weight")]
+    weight_column: Option<String>,
     baseline: Baseline,
     warnings: Vec<Warning>,
     notes: Vec<String>,
     #[serde(rename = "needed")]
     required_columns: Vec<String>,
     example: BTreeMap<String, Value>,
+    /// For a forecast with known future columns, all the rows of an example request.
+    example_rows: Vec<Value>,
     trials: u64,
     seconds: f64,
     candidates: Vec<Candidate>,
@@ -74,6 +92,33 @@ struct AutoMlReport {
 struct Baseline {
     name: String,
     test: Scores,
+}
+
+/// A clearly worse score on another kind of test set, such as unseen groups.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct OtherSplit {
+    name: String,
+    metric: String,
+    score: Option<f64>,
+    interval: Option<Interval>,
+}
+
+/// The comparison with the strongest simple baseline, which decides about deployment.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct QualityCheck {
+    passed: bool,
+    verdict: String,
+    reason: String,
+    baseline: Option<StrongestBaseline>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct StrongestBaseline {
+    name: String,
+    score: Option<f64>,
 }
 
 /// The sizes of a large table's samples, on which the scores were measured.
@@ -107,7 +152,67 @@ pub(crate) struct AutoMlResult {
 }
 
 fn format_score(scores: &Scores, metric: &str) -> String {
-    scores.get(metric).copied().flatten().map_or("-".into(), display::format_metric)
+    format_optional(scores.get(metric).copied().flatten())
+}
+
+fn format_optional(score: Option<f64>) -> String {
+    score.map_or("-".into(), display::format_metric)
+}
+
+fn format_interval(interval: Option<Interval>) -> Option<String> {
+    let [low, high] = interval?;
+    Some(format!("{} to {}", display::format_metric(low?), display::format_metric(high?)))
+}
+
+/// Adds a confidence interval, if there is one, to the note below a score.
+fn note_with_interval(interval: Option<Interval>, note: &str) -> String {
+    match format_interval(interval) {
+        Some(interval) => format!("95 % interval {interval}, {note}"),
+        None => note.to_owned(),
+    }
+}
+
+impl AutoMlReport {
+    fn interval(&self, metric: &str) -> Option<Interval> {
+        self.intervals.get(metric).copied().flatten()
+    }
+
+    /// Returns a metric's name, with the class that it describes.
+    fn metric_label(&self, metric: &str) -> String {
+        let name = truncate(metric, 30);
+        match self.positive_class.as_ref().filter(|_| POSITIVE_CLASS_METRICS.contains(&metric)) {
+            Some(class) => format!("{name} of “{}”", truncate(&to_plain_string(class), 40)),
+            None => name,
+        }
+    }
+
+    /// Returns the name and the score of the baseline that the model has to beat.
+    fn strongest_baseline(&self) -> (&str, String) {
+        match self.check.as_ref().and_then(|check| check.baseline.as_ref()) {
+            Some(baseline) => (&baseline.name, format_optional(baseline.score)),
+            None => (&self.baseline.name, format_score(&self.baseline.test, &self.metric)),
+        }
+    }
+
+    /// Returns the warnings, except the one that repeats the check's verdict.
+    fn other_warnings(&self) -> impl Iterator<Item = &str> {
+        let reason = self.check.as_ref().map(|check| &check.reason).filter(|it| !it.is_empty());
+        let messages = self.warnings.iter().map(|warning| warning.message.as_str());
+        messages.filter(move |message| reason.is_none_or(|reason| !message.contains(reason)))
+    }
+}
+
+impl QualityCheck {
+    fn render(&self) -> Markup {
+        let headline = match (self.passed, self.verdict.as_str()) {
+            (true, "tie") => "The model ties with the baseline, which passes the check: ",
+            (true, _) => "The model passed its check: ",
+            (false, _) => "The model failed its check: ",
+        };
+        html! {
+            p.notice.warning[!self.passed] #check { strong { (headline) } (render_message(&replace_flags_with_labels(&self.reason))) "." }
+        }
+    }
 }
 
 /// Replaces CLI flags in a message with form labels. Text in backticks comes from the user and is
@@ -158,16 +263,26 @@ impl AutoMlResult {
 
     /// Returns a JSON inference request with one raw row of the training table.
     pub(crate) fn example_request(&self) -> Option<String> {
-        let AutoMlReport { required_columns, example, .. } = &self.report;
+        let AutoMlReport { required_columns, example, example_rows, .. } = &self.report;
+        if !example_rows.is_empty() {
+            return Some(json!({ "instances": example_rows }).to_string());
+        }
+
         let cell = |name: &String| Some(format!("{}: {}", json!(name), example.get(name)?));
         let cells = required_columns.iter().map(cell).collect::<Option<Vec<_>>>()?.join(", ");
         (!required_columns.is_empty()).then(|| format!(r#"{{"instances": [{{{cells}}}]}}"#))
     }
 
+    /// Returns a JSON list of the classes, in the order of a prediction's probabilities.
+    pub(crate) fn classes_as_json(&self) -> Option<String> {
+        let classes = self.report.classes.as_ref()?;
+        Some(json!(Vec::from_iter(classes.iter().map(to_plain_string))).to_string())
+    }
+
     /// Renders the headline scores and warnings for the top of a page.
     pub(crate) fn render_summary(&self) -> Markup {
-        let AutoMlReport { metric, baseline, .. } = &self.report;
         let report = &self.report;
+        let metric = &report.metric;
         let rows = |split: &str, sample_rows: Option<u64>| {
             let split_rows = report.rows.get(split).copied().unwrap_or_default();
             let all_rows = format_count(split_rows, "row");
@@ -177,17 +292,30 @@ impl AutoMlResult {
             }
         };
         let ensemble_size = report.candidates.iter().filter(|it| it.weight > 0.0).count();
-        let name = truncate(metric, 30);
+        let search_time = parts::format_duration((report.seconds * 1e3) as u64);
+        let search_note = match ensemble_size {
+            _ if report.trials <= 1 && ensemble_size <= 1 => format!("in {search_time}"),
+            0 | 1 => format!("in {search_time}; the best one is used"),
+            count => format!("in {search_time}; the final model combines {count}"),
+        };
+        let test_note =
+            format!("on {} held out from training", rows("test", report.sampling.test_rows));
+        let (baseline_name, baseline_score) = report.strongest_baseline();
+        let name = report.metric_label(metric);
         let classes = report.classes.as_deref().unwrap_or_default();
 
         html! {
             section #report {
                 h2 { "Quality" }
                 .figures {
-                    (stat_tile(&format!("Test {name}"), format_score(&report.test, metric), &format!("on {} held out from training", rows("test", report.sampling.test_rows))))
-                    (stat_tile(&format!("Baseline {name}"), format_score(&baseline.test, metric), &truncate(&baseline.name, 80)))
+                    (stat_tile(&format!("Test {name}"), format_score(&report.test, metric), &note_with_interval(report.interval(metric), &test_note)))
+                    @for split in report.other_splits.iter().take(MAX_LIST_ITEMS) {
+                        @let title = format!("Test {} on {}", report.metric_label(&split.metric), truncate(&split.name.replace('`', ""), 80));
+                        (stat_tile(&title, format_optional(split.score), &note_with_interval(split.interval, "clearly worse than the test score")))
+                    }
+                    (stat_tile(&format!("Baseline {name}"), baseline_score, &truncate(baseline_name, 80)))
                     (stat_tile(&format!("Validation {name}"), format_score(&report.validation, metric), &format!("on splits of the {} used for training", rows("train", report.sampling.search_rows))))
-                    (stat_tile("Candidates", report.trials, &format!("in {}; the model has {ensemble_size} of them in its ensemble", parts::format_duration((report.seconds * 1e3) as u64))))
+                    (stat_tile("Models tried", report.trials, &search_note))
                 }
                 p.muted {
                     @if report.problem == "forecast" { "The model forecasts " } @else { "The model predicts " }
@@ -198,10 +326,12 @@ impl AutoMlResult {
                         @if classes.len() > MAX_CLASSES { " and more" }
                     }
                     "."
-                    @if let Some(class) = &report.positive_class { " Precision, recall and f1 are those of " code { (truncate(&to_plain_string(class), 40)) } "." }
+                    @if let Some(class) = &report.positive_class { " The positive class is " code { (truncate(&to_plain_string(class), 40)) } "." }
+                    @if let Some(column) = &report.weight_column { " The rows are weighted by " code { (truncate(column, 100)) } "." }
                 }
             }
-            @for warning in report.warnings.iter().take(MAX_LIST_ITEMS) { p.notice.warning { (render_message(&replace_flags_with_labels(&warning.message))) } }
+            @if let Some(check) = &report.check { (check.render()) }
+            (parts::warnings(report.other_warnings().take(MAX_LIST_ITEMS).map(replace_flags_with_labels)))
             @if report.warnings.len() > MAX_LIST_ITEMS { p.notice.warning { "The log has all " (report.warnings.len()) " warnings." } }
         }
     }
@@ -212,9 +342,18 @@ impl AutoMlResult {
         let AutoMlReport { metric, baseline, candidates, notes, test, validation, .. } =
             &self.report;
         let primary_scores = if test.is_empty() { validation } else { test };
+        let has_intervals = !self.report.intervals.is_empty();
+        let score_columns =
+            [Some("Metric"), Some("Test"), has_intervals.then_some("95 % interval")];
+        let score_columns = score_columns.into_iter().flatten().chain(["Baseline", "Validation"]);
         let scores = html! {
             @for name in primary_scores.keys().take(MAX_LIST_ITEMS) {
-                tr { th scope="row" { (render_truncated(name, 30)) } @for scores in [test, &baseline.test, validation] { td { (format_score(scores, name)) } } }
+                tr {
+                    th scope="row" { (self.report.metric_label(name)) }
+                    td { (format_score(test, name)) }
+                    @if has_intervals { td { (format_interval(self.report.interval(name)).unwrap_or("-".into())) } }
+                    @for scores in [&baseline.test, validation] { td { (format_score(scores, name)) } }
+                }
             }
         };
 
@@ -249,7 +388,7 @@ impl AutoMlResult {
 
         html! {
             .columns {
-                (card("Scores", parts::table("Scores", ["Metric", "Test", "Baseline", "Validation"], scores)))
+                (card("Scores", parts::table("Scores", score_columns, scores)))
                 @if !notes.is_empty() { (card("Notes", html! { @for note in notes.iter().take(MAX_LIST_ITEMS) { p { (render_message(&truncate(note, 1_000))) } } })) }
             }
             section.card #candidates {
@@ -276,6 +415,22 @@ impl AutoMlResult {
     }
 }
 
+/// The section above a pipeline run's steps.
+#[derive(Default)]
+pub(crate) struct PipelineSummary {
+    pub(crate) markup: Markup,
+    /// The report's warnings, which the section shows.
+    warnings: Vec<Warning>,
+}
+
+impl PipelineSummary {
+    /// Returns whether the section already shows this warning of a step.
+    pub(crate) fn shows_warning(&self, step_warning: &str) -> bool {
+        let start = |text: &str| String::from_iter(text.chars().take(COMPARED_WARNING_CHARS));
+        self.warnings.iter().any(|warning| start(&warning.message) == start(step_warning))
+    }
+}
+
 /// Renders the section above a pipeline run's steps, if one of the steps trains with `automl`.
 pub(crate) async fn render_pipeline_summary(
     context: &RequestContext,
@@ -283,23 +438,26 @@ pub(crate) async fn render_pipeline_summary(
     definition: &PipelineDefinition,
     steps: &[StepNode],
     page: &mut Page,
-) -> Result<Markup> {
-    let Some(step) = training_step(definition, steps) else { return Ok(html! {}) };
+) -> Result<PipelineSummary> {
+    let Some(step) = training_step(definition, steps) else {
+        return Ok(PipelineSummary::default());
+    };
     // A live page refreshes only its content, so it must load these assets before the plots appear.
     page.assets.extend(["charts.css"].into_iter().chain(pictures::ASSETS));
 
     let Some(record) = step.status.record.as_ref().filter(|it| it.kind == KIND_COMMAND) else {
-        return Ok(html! {});
+        return Ok(PipelineSummary::default());
     };
     let Some(run) = context.client.run(&format!("@{}", record.id)).await.optional()? else {
-        return Ok(html! {});
+        return Ok(PipelineSummary::default());
     };
     let Some(result) = AutoMlResult::from_run(context, &run).await else {
-        return Ok(render_progress_or_error(context, &run, spec));
+        let markup = render_progress_or_error(context, &run, spec);
+        return Ok(PipelineSummary { markup, warnings: Vec::new() });
     };
 
     let plots = pictures::render_section(context, run.kind, &run.id, &result.model_key).await;
-    Ok(html! {
+    let markup = html! {
         p.row #next {
             @if let Some(path) = created_record_path(steps, KIND_ENDPOINT) { a.button.primary href=(path) { "Try the endpoint" } }
             @if let Some(path) = created_record_path(steps, Monitor::NAME) { a.button href=(path) { "Monitor" } }
@@ -309,7 +467,8 @@ pub(crate) async fn render_pipeline_summary(
         (result.render_summary())
         (plots)
         (result.render_details(context, spec.pipeline.as_str()))
-    })
+    };
+    Ok(PipelineSummary { markup, warnings: result.report.warnings })
 }
 
 fn training_step<'a>(

@@ -153,6 +153,8 @@ pub(crate) async fn fill_page(
     page.body = html! {
         @if let Some(host) = endpoint.spec.host_id() { p { "An inference component of " a href=(record_path(KIND_ENDPOINT, host)) { (host) } "." } }
         @if let Some(failure) = &status.failure { p.notice.warning { "Last failure: " (parts::render_message(failure)) } }
+        (parts::warnings(&status.warnings))
+        @if may_change { (request_form(&encoded_name, &html! { (containers::container_selector(&chains)) (multi_model::model_selector(&model_locations)) })) }
         (call::section(context, &endpoint, is_ready).await?)
         (card("Variants", parts::table("Variants", header, html! { @for row in rows { (row) } })))
         (changes::section(context, &endpoint).await?)
@@ -171,7 +173,6 @@ pub(crate) async fn fill_page(
         (scaling::section(context, &endpoint).await?)
         (capture::section(context, &endpoint).await?)
         (crate::monitor::endpoint_monitors(context, &endpoint.id).await?)
-        @if may_change { (request_form(&encoded_name, &html! { (containers::container_selector(&chains)) (multi_model::model_selector(&model_locations)) })) }
     };
 
     page.assets.extend(crate::charts::ASSETS.into_iter().chain(may_change.then_some("try.js")));
@@ -195,7 +196,9 @@ fn request_form(encoded_name: &str, extra_fields: &Markup) -> Markup {
             h2 { "Try a request" }
             .columns {
                 form action={ "/try/" (encoded_name) } {
-                    label { "Body" textarea name="body" rows="5" spellcheck="false" {} }
+                    // The script adds an input for each column of a request with one row.
+                    #row-fields hidden role="group" aria-label="Columns" {}
+                    label { "Body" textarea name="body" rows="3" spellcheck="false" {} }
                     .row {
                         label { "Content type" select name="type" { @for content_type in CONTENT_TYPES { option { (content_type) } } } }
                         (extra_fields)
@@ -203,7 +206,12 @@ fn request_form(encoded_name: &str, extra_fields: &Markup) -> Markup {
                     }
                     p { button.primary { "Send" } }
                 }
-                div { p.muted #answer-status role="status" { "The response appears here." } p.notice.warning #answer-notes hidden {} pre #answer tabindex="0" hidden {} }
+                div {
+                    p.muted #answer-status role="status" { "The response appears here." }
+                    p.notice.warning #answer-notes hidden {}
+                    table #answer-classes hidden { thead { tr { th scope="col" { "Class" } th scope="col" { "Probability" } } } tbody {} }
+                    pre #answer tabindex="0" hidden {}
+                }
             }
         }
     }

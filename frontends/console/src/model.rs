@@ -1,9 +1,9 @@
 //! The model registry pages: a version with its approvals and endpoints, and a group with its
 //! versions.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use api::protocol::query::Query;
+use api::protocol::query::{Condition, Operator, Query};
 use api::records::{KIND_ENDPOINT, KIND_JOB, KIND_MODEL};
 use api::tracking::KIND_RUN;
 use api::{Name, display};
@@ -11,8 +11,10 @@ use client::ListEntry;
 use coordinator_core::kinds::endpoint::EndpointRecord;
 use coordinator_core::kinds::model::{self, Approval, Model};
 use coordinator_core::kinds::model_group::ModelGroup;
+use coordinator_core::kinds::pipeline::KIND_PIPELINE_RUN;
 use coordinator_core::kinds::{Kind, RecordOf};
 use maud::{Markup, html};
+use serde_json::Value;
 
 use crate::context::{FormFields, RequestContext};
 use crate::page::{Page, Result};
@@ -25,10 +27,12 @@ const MAX_METRIC_COLUMNS: usize = 3;
 
 /// Columns omitted from lists. Some exist only for filtering, and the others repeat information
 /// from the ID or the lineage.
-pub(crate) const HIDDEN_COLUMNS: [&str; 10] = {
+pub(crate) const HIDDEN_COLUMNS: [&str; 11] = {
     let [a, b, c, d, e, f] = model::HIDDEN_COLUMNS;
-    [a, b, c, d, e, f, "version", "from", "job", "run"]
+    [a, b, c, d, e, f, "version", "from", "job", "run", FAILED_CHECK_COLUMN]
 };
+/// Why a version failed its quality check. Lists show a badge instead.
+const FAILED_CHECK_COLUMN: &str = "failed_check";
 
 type VersionRecord = RecordOf<Model>;
 type GroupRecord = RecordOf<ModelGroup>;
@@ -50,6 +54,7 @@ pub(crate) async fn fill_page(
     let artifact = model::to_flat_record(&version).fact;
     let plots =
         crate::pictures::render_section(context, KIND_MODEL, &version.id, &artifact.key).await;
+    let failed_check = artifact.failed_check_reason();
     let chain = artifact.chain;
 
     let lineage_facts = [
@@ -97,12 +102,15 @@ pub(crate) async fn fill_page(
 
     page.is_live = true;
     page.assets.extend(["charts.css"].into_iter().chain(crate::pictures::ASSETS));
-    if model::has_approval_status(&version) || group.is_some() {
-        page.title_badge = html! { (page.title_badge) (approval_badge(approval)) };
-    }
+    page.title_badge = html! {
+        (page.title_badge)
+        @if is_approval_relevant(&version, group.as_ref()) { (approval_badge(approval)) }
+        (failed_check_badge(failed_check.as_deref()))
+    };
     page.actions = html! { (review_buttons(context, &version)) (page.actions) };
     page.command = vec!["models".into(), version.id.clone()];
     page.body = html! {
+        (failed_check_notice(failed_check.as_deref()))
         @if approval == Approval::Rejected && !serving_endpoints.is_empty() {
             p.notice.warning { "It was rejected, but still receives requests from " (endpoint_links(&serving_endpoints)) "." }
         }
@@ -198,9 +206,10 @@ async fn versions_card(
         @for version in records {
             @let values = model::metrics(version);
             tr id={ "version-" (version.id) } {
-                th scope="row" { (record_link(KIND_MODEL, &version.id)) }
+                @let failed_check = model::to_flat_record(version).fact.failed_check_reason();
+                th scope="row" { (record_link(KIND_MODEL, &version.id)) (failed_check_badge(failed_check.as_deref())) }
                 @if let Some(group) = group {
-                    td { (approval_badge(model::approval(version))) }
+                    td { @if is_approval_relevant(version, Some(group)) { (approval_badge(model::approval(version))) } @else { span.muted { "not required" } } }
                     td { (aliases(version, Some(group))) }
                 }
                 td { (endpoint_links(&model::serving_endpoints(version))) }
@@ -243,6 +252,78 @@ fn endpoint_links(endpoints: &[&str]) -> Markup {
 fn aliases(version: &VersionRecord, group: Option<&GroupRecord>) -> Markup {
     let group_and_number = group.zip(model::id(version).version);
     html! { @for alias in group_and_number.iter().flat_map(|(group, number)| group.status.aliases_of(*number)) { code { "@" (alias) } " " } }
+}
+
+/// Returns a list condition that hides the models of pipeline steps that have been registered.
+/// Each would otherwise appear twice: under the step's name and under the registered one.
+pub(crate) async fn exclude_registered_results(
+    context: &RequestContext,
+) -> Result<Option<Condition>> {
+    let read_newest = async |filter: Vec<Condition>| {
+        let kinds = vec![KIND_MODEL.to_owned()];
+        let query = Query { kinds, filter, descending: true, ..Query::default() };
+        crate::runs::read_rows(context, &query, &["from".to_owned()]).await.map(|(rows, _)| rows)
+    };
+
+    let is_from_pipeline =
+        Condition::new(&format!("tags.{KIND_PIPELINE_RUN}"), Operator::NotEqual, Value::Null);
+    let is_registered = Condition::new("registered", Operator::NotEqual, Value::Null);
+    let registered = read_newest(vec![is_registered]).await?;
+    let step_results = read_newest(vec![
+        is_from_pipeline,
+        Condition::new("registered", Operator::Equal, Value::Null),
+        Condition::new("serving", Operator::Equal, Value::Null),
+    ])
+    .await?;
+
+    let originals: BTreeSet<&str> = registered.iter().map(|row| row.text("from")).collect();
+    let mut hidden_ids: Vec<&str> = step_results.iter().map(|row| row.text("id")).collect();
+    hidden_ids.retain(|id| originals.contains(id));
+    Ok((!hidden_ids.is_empty()).then(|| Condition::new("id", Operator::NotIn, hidden_ids)))
+}
+
+/// Returns whether a version's approval status means anything. A version that nobody has reviewed
+/// is "pending", but can be deployed unless its group requires approval.
+fn is_approval_relevant(version: &VersionRecord, group: Option<&GroupRecord>) -> bool {
+    !version.status.reviews.is_empty() || group.is_some_and(|group| group.spec.requires_approval)
+}
+
+/// Removes the `approval` column from the versions for which [`is_approval_relevant`] is false.
+pub(crate) async fn drop_irrelevant_approvals(context: &RequestContext, entries: &mut [ListEntry]) {
+    let mut groups = BTreeMap::new();
+    for entry in entries.iter_mut().filter(|entry| entry.kind == KIND_MODEL) {
+        let Ok(version) = entry.record::<VersionRecord>() else { continue };
+        if !entry.row.columns.contains_key("approval") {
+            continue;
+        }
+        if !groups.contains_key(&version.name) {
+            let Ok(group) = context.client.model_group_by_name(&version.name).await else {
+                continue;
+            };
+            groups.insert(version.name.clone(), group);
+        }
+
+        if !is_approval_relevant(&version, groups[&version.name].as_ref()) {
+            entry.row.columns.remove("approval");
+        }
+    }
+}
+
+/// Returns why a listed version failed its quality check, if it did.
+pub(crate) fn failed_check_of(entry: &ListEntry) -> Option<&str> {
+    entry.row.columns.get(FAILED_CHECK_COLUMN).and_then(Value::as_str)
+}
+
+pub(crate) fn failed_check_badge(reason: Option<&str>) -> Markup {
+    html! { @if let Some(reason) = reason { " " span.state.warning title=(reason) { "failed its check" } } }
+}
+
+pub(crate) fn failed_check_notice(reason: Option<&str>) -> Markup {
+    html! {
+        @if let Some(reason) = reason {
+            p.notice.warning #failed-check { strong { "This model failed its check: " } (parts::render_message(reason)) "." }
+        }
+    }
 }
 
 /// Renders an approval status, reusing the colours of the run states.

@@ -286,12 +286,12 @@ fn render_cost(group: &RunGroup) -> Markup {
     };
 
     match rank_ms - priced_ms.min(rank_ms) {
-        _ if priced_ms == 0 => stat_tile("Cost (rank time)", format_duration(rank_ms), &note),
+        _ if priced_ms == 0 => stat_tile("Compute time", format_duration(rank_ms), &note),
         0 => stat_tile("Cost", display::format_money(amount), &note),
         unpriced_ms => stat_tile(
             "Cost",
             display::format_money(amount),
-            &format!("{note}; {} of rank time has no price", format_duration(unpriced_ms)),
+            &format!("{note}; {} of compute time has no price", format_duration(unpriced_ms)),
         ),
     }
 }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use api::display;
+use api::ignored::IgnoredSetting;
 use api::records::Phase;
 use api::tracking::RUN_KINDS;
 use client::ListEntry;
@@ -142,6 +143,28 @@ pub(crate) fn stat_tile(name: &str, value: impl Render, note: &str) -> Markup {
     html! { .figure { span.muted { (name) } strong { (value) } small.muted { (note) } } }
 }
 
+/// Renders each message as a warning.
+pub(crate) fn warnings(messages: impl IntoIterator<Item = impl AsRef<str>>) -> Markup {
+    html! { @for message in messages { p.notice.warning { (render_message(message.as_ref())) } } }
+}
+
+/// Lists the settings of a record that have no effect. A missing protection makes it a warning.
+pub(crate) fn ignored_settings(settings: &[IgnoredSetting]) -> Markup {
+    let lacks_protection = settings.iter().any(|setting| setting.protection);
+    html! {
+        @if !settings.is_empty() {
+            section.notice.warning[lacks_protection] #ignored-settings {
+                h2 { "Settings without effect" }
+                ul { @for setting in settings { li {
+                    code { (setting.name) }
+                    @if setting.protection { " " strong { "(a protection)" } }
+                    ": " (render_message(&setting.reason))
+                } } }
+            }
+        }
+    }
+}
+
 /// Renders the placeholder for a page with no content yet, with commands to get started.
 pub(crate) fn empty_state(title: &str, advice: &str, commands: &str) -> Markup {
     html! { section.card.empty { h2 { (title) } p.muted { (render_message(advice)) } pre tabindex="0" { code { (commands) } } } }
@@ -155,6 +178,15 @@ pub(crate) fn capitalize(name: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_an_ignored_protection_is_a_warning() {
+        let render = |setting| ignored_settings(&[setting]).into_string();
+        let note = render(IgnoredSetting::new("<b>", "it is unknown"));
+        assert!(note.contains("&lt;b&gt;") && !note.contains("warning"), "{note}");
+        assert!(render(IgnoredSetting::protection("VpcConfig", "no VPC")).contains("warning"));
+        assert_eq!(ignored_settings(&[]).into_string(), "");
+    }
 
     #[test]
     fn only_long_fractions_are_rounded() {

@@ -163,10 +163,13 @@ async fn fill_run_page(
         @for StepNode { name, status, .. } in all_steps() {
             tr id={ "step-" (name) } {
                 th scope="row" { @match step_link(status) { Some(link) => a href=(link) { (name) }, None => (name) } }
-                td { span class={ "state " (state_css_class(status.state)) } { (status.state) } }
+                td { span class={ "state " (state_css_class(status.state)) } { (status.state) }
+                    @if !status.warnings.is_empty() { " " span.state.warning { (api::format_count(status.warnings.len(), "warning")) } }
+                }
                 td { (format_step_duration(status).unwrap_or_default()) @if status.attempts > 1 { ", " (status.attempts) " attempts" } }
                 td.prose {
-                    @if !status.reason.is_empty() || status.cache_note.is_empty() { (parts::render_message(&status.reason)) }
+                    // A run that bypasses the cache has no cache miss to explain.
+                    @if !status.reason.is_empty() || status.cache_note.is_empty() || run.spec.bypass_cache { (parts::render_message(&status.reason)) }
                     @else { @if status.from_run.is_none() { "not cached: " } (parts::render_message(&status.cache_note)) }
                 }
             }
@@ -203,7 +206,12 @@ async fn fill_run_page(
                 }
             }
         }
-        (training_summary)
+        @for step in all_steps() {
+            @for warning in step.status.warnings.iter().filter(|it| !training_summary.shows_warning(it)) {
+                p.notice.warning.step-warning { a href={ "#step-" (step.name) } { "Step " code { (step.name) } } ": " (parts::render_message(warning)) }
+            }
+        }
+        (training_summary.markup)
         .columns #steps {
             (render_graph(&steps, true))
             (card("Steps", html! { .stacked { (parts::table("Steps", ["Step", "State", "Took", "Why"], rows)) } }))

@@ -8,25 +8,45 @@ use serde_json::Value;
 use crate::parts;
 
 const METRIC_FIELD_PREFIX: &str = "metrics.";
+pub(crate) const GAIN_PREFIX: &str = "gain:";
+/// The prefixes of an `automl` job's metrics that qualify a score, such as its confidence interval.
+const QUALIFIER_PREFIXES: [&str; 5] =
+    [GAIN_PREFIX, "test_low:", "test_high:", "score_low", "score_high"];
 /// How many metrics are shown at the top of a page.
 const MAX_QUALITY_METRICS: usize = 6;
 
 /// Returns the leading metrics from [`rank_quality_metrics`], with their values.
 pub(crate) fn top_quality_metrics(metrics: &BTreeMap<String, f64>) -> Vec<(&str, f64)> {
-    let names = rank_quality_metrics(metrics.keys().map(String::as_str))
-        .into_iter()
-        .take(MAX_QUALITY_METRICS);
-    names.map(|name| (name, metrics[name])).collect()
+    let values = metrics.iter().map(|(name, value)| (name.as_str(), *value)).collect();
+    rank_with_values(&values).into_iter().take(MAX_QUALITY_METRICS).collect()
+}
+
+/// Returns the metrics among a record's list fields, without their prefix.
+pub(crate) fn metrics_of_fields(fields: &BTreeMap<String, Value>) -> BTreeMap<&str, f64> {
+    let metrics = fields.iter().filter_map(|(field, value)| {
+        Some((field.strip_prefix(METRIC_FIELD_PREFIX)?, value.as_f64()?))
+    });
+    metrics.collect()
+}
+
+/// Returns the test metric that an `automl` job has optimized. The job names it in `gain:METRIC`.
+pub(crate) fn objective_metric<'a>(metrics: &BTreeMap<&'a str, f64>) -> Option<&'a str> {
+    let mut objectives = metrics.keys().filter_map(|name| name.strip_prefix(GAIN_PREFIX));
+    objectives.find_map(|name| Some(*metrics.get_key_value(&*format!("test:{name}"))?.0))
+}
+
+/// Ranks the quality metrics, with the objective first.
+fn rank_with_values<'a>(metrics: &BTreeMap<&'a str, f64>) -> Vec<(&'a str, f64)> {
+    let objective = objective_metric(metrics);
+    let mut names = rank_quality_metrics(metrics.keys().copied());
+    names.retain(|name| Some(*name) != objective);
+    objective.into_iter().chain(names).map(|name| (name, metrics[name])).collect()
 }
 
 /// Renders a record's top quality metric as a table cell.
 pub(crate) fn render_quality_cell(fields: &BTreeMap<String, Value>) -> Markup {
-    let names = rank_quality_metrics(
-        fields.keys().filter_map(|field| field.strip_prefix(METRIC_FIELD_PREFIX)),
-    );
-    let value = |name: &str| fields.get(&format!("{METRIC_FIELD_PREFIX}{name}"))?.as_f64();
     html! {
-        @match names.into_iter().find_map(|name| Some((name, value(name)?))) {
+        @match rank_with_values(&metrics_of_fields(fields)).first().copied() {
             Some((name, value)) => { (api::display::format_metric(value)) " " span.muted { (parts::render_truncated(name, 32)) } },
             None => span.muted { "–" },
         }
@@ -65,6 +85,7 @@ pub(crate) fn rank_quality_metrics<'a>(names: impl Iterator<Item = &'a str>) -> 
         };
         // `loss_scale` is a mixed-precision setting, and a baseline metric describes another model.
         let is_quality = words.iter().any(is_quality_word)
+            && !QUALIFIER_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
             && !["system", "scale", "baseline"].iter().any(|it| words.contains(it));
         let split_rank = HELD_OUT_SPLITS
             .iter()
@@ -81,6 +102,13 @@ pub(crate) fn rank_quality_metrics<'a>(names: impl Iterator<Item = &'a str>) -> 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_objective_of_an_automl_job_leads() {
+        let names = "gain:auc test:accuracy test:auc test_high:auc test_low:auc score_low";
+        let metrics: BTreeMap<_, _> = names.split(' ').map(|name| (name.to_owned(), 1.0)).collect();
+        assert_eq!(top_quality_metrics(&metrics), [("test:auc", 1.0), ("test:accuracy", 1.0)]);
+    }
 
     #[test]
     fn held_out_metrics_rank_first_and_system_metrics_are_excluded() {

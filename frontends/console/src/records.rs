@@ -63,7 +63,7 @@ const KINDS_BY_STAGE: [(&str, &[&str]); 7] = [
 ];
 /// Kinds that exist only to support other records or the SageMaker API. The run kinds are here too:
 /// their generic lists show every run, including those that the Runs page hides.
-const INTERNAL_KINDS: [&str; 18] = [
+const INTERNAL_KINDS: [&str; 22] = [
     "job",
     "command",
     "run",
@@ -74,10 +74,14 @@ const INTERNAL_KINDS: [&str; 18] = [
     "pipeline-answer",
     "trial",
     "artifact",
+    "lineage-entity",
+    "association",
     "model-card",
     "endpoint-config",
     "monitor-definition",
     "lifecycle-config",
+    "iam-role",
+    "iam-policy",
     "roles",
     "places",
     "worker-identity",
@@ -119,14 +123,20 @@ pub(crate) async fn list_records(
     let filter_text = fields.get("filter");
     let list = ListView { path: &path, fields };
 
-    // An explicit filter returns every match, including models from tuning trials.
+    // An explicit filter returns every match, including the models of trials and pipeline steps.
     let hides_trials =
         kind == KIND_MODEL && filter_text.is_none() && fields.get(SHOW_TRIALS_PARAM).is_none();
+    let exclude_step_results = match hides_trials {
+        true => crate::model::exclude_registered_results(&context).await?,
+        false => None,
+    };
+    let hides_step_results = exclude_step_results.is_some();
     let result = async {
         let mut query = list.query(&[&kind])?;
         let exclude_trials =
             Condition::new(&format!("tags.{TUNING_TAG}"), Operator::Equal, serde_json::Value::Null);
         query.filter.extend(hides_trials.then_some(exclude_trials));
+        query.filter.extend(exclude_step_results);
         annotations::list_annotated(&context, &query).await
     };
     let result = result.await;
@@ -157,10 +167,12 @@ pub(crate) async fn list_records(
                     (list.pagination(next_page.as_deref()))
                 }
             }
-            @if !tuning_jobs.0.is_empty() {
+            @if !tuning_jobs.0.is_empty() || hides_step_results {
                 (tuning_jobs)
                 p.muted #folded {
-                    "The models of trials are listed under their tuning job. Filters include them. "
+                    @if !tuning_jobs.0.is_empty() { "The models of trials are listed under their tuning job. " }
+                    @if hides_step_results { "The models that a pipeline has registered are listed only under their registered name. " }
+                    "Filters include them. "
                     a href=(fields.select(&["sort"]).with(SHOW_TRIALS_PARAM, Some("1")).to_url(&path)) { "List them here too" }
                 }
             }
@@ -295,7 +307,7 @@ pub(crate) fn render_table(
         @for entry in entries {
             tr id={ (kind) "-" (entry.envelope.id) } {
                 th scope="row" { a href=(record_path(kind, &entry.envelope.id)) { (truncate(record_title(entry), 80)) } }
-                @if has_state(kind) { td { (parts::state_badge(entry.row.phase)) } }
+                @if has_state(kind) { td { (parts::state_badge(entry.row.phase)) (crate::model::failed_check_badge(crate::model::failed_check_of(entry))) } }
                 @for column in &columns {
                     @let is_absent = *column != QUALITY_COLUMN && entry.format_field(column) == "-";
                     td.absent[is_absent] data-label=(column_name(column)) { (render_cell(entry, column)) }
@@ -354,6 +366,7 @@ pub(crate) async fn show_record(
     let children = render_children(&context, &entry).await?;
     page.body = html! {
         @if has_state(&kind) { p.lead { (parts::render_message(&row.reason)) } }
+        (parts::ignored_settings(&entry.envelope.ignored_settings))
         (page.body)
         (children)
         .columns {

@@ -84,6 +84,10 @@ async fn render_page(context: &RequestContext, id: &str, tab: &str) -> Result<Pa
     }
 
     let path = record_path(run.kind, id);
+    let ignored_settings = match tab {
+        "" => actions::find_record(context, run.kind, id).await?.envelope.ignored_settings,
+        _ => Vec::new(),
+    };
     page.body = html! {
         p.lead { (parts::render_message(&run.reason)) }
         nav.tabs #tabs aria-label="Run tabs" {
@@ -91,6 +95,7 @@ async fn render_page(context: &RequestContext, id: &str, tab: &str) -> Result<Pa
                 a href={ (path) (path_suffix) } aria-current=[(*path_suffix == tab).then_some("page")] { (name) }
             }
         }
+        (parts::ignored_settings(&ignored_settings))
         (page.body)
     };
     Ok(page)

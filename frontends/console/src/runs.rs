@@ -30,6 +30,8 @@ use crate::records::SHOW_TRIALS_PARAM;
 const PATH: &str = "/runs";
 const ASSETS: [&str; 2] = ["runs.css", "runs.js"];
 const PARENT_FIELD: &str = "tags.mlflow.parentRunId";
+/// The number of a run's rules that have found a problem.
+const FINDINGS_FIELD: &str = "findings";
 /// `discarded` is not a real state: it selects runs that were deleted through MLflow.
 const STATES: [&str; 8] =
     ["queued", "starting", "running", "stopping", "stopped", "succeeded", "failed", "discarded"];
@@ -129,7 +131,7 @@ impl RunsTable {
         let requested_fields = columns::with_required_fields(
             requested_fields
                 .into_iter()
-                .chain([PARENT_FIELD])
+                .chain([PARENT_FIELD, FINDINGS_FIELD])
                 .chain(quality_fields.iter().map(String::as_str)),
         );
         let (page_rows, next_cursor) = read_rows(context, &query, &requested_fields).await?;
@@ -212,6 +214,7 @@ impl RunsTable {
                             td { input type="checkbox" name="run" value=(row.text("id")) aria-label={ "Tick " (truncate(row.text("title"), 80)) }; }
                             (self.render_name_cell(row))
                             td { @if let Ok(phase) = Phase::deserialize(Value::from(row.text("state"))) { (parts::state_badge(phase)) }
+                                (render_findings(row))
                                 @let wait_reason = self.wait_reasons.display_reason(row.text("kind"), row.text("id"), "");
                                 @if !wait_reason.is_empty() { small.why { (parts::render_message(&truncate(&wait_reason, 300))) } }
                             }
@@ -286,6 +289,13 @@ impl RunsTable {
             }
         }
     }
+}
+
+/// Marks a run whose rules have found a problem, and links to their evidence.
+fn render_findings(row: &RunRow) -> Markup {
+    let count = row.0.get(FINDINGS_FIELD).and_then(Value::as_u64).unwrap_or_default();
+    let path = record_path(row.text("kind"), row.text("id"));
+    html! { @if count > 0 { " " a.state.warning href={ (path) "#rules" } { (api::format_count(count, "rule finding")) } } }
 }
 
 fn hidden_inputs(fields: &FormFields) -> Markup {
@@ -418,7 +428,7 @@ pub(crate) async fn fill_experiment_page(
             @if !table.rows.is_empty() { (table.render(&ExperimentTitles::new())) }
             @if has_more || has_hidden_runs {
                 p.muted #folded {
-                    @if has_hidden_runs { "Trials are listed under their tuning job, and checks under their monitor. " }
+                    @if has_hidden_runs { (hidden_runs::EXPLANATION) " " }
                     a href=(fields.to_url(PATH)) { "Show all runs of this experiment" }
                 }
             }

@@ -20,17 +20,19 @@ pub(crate) async fn fill_page(
 ) -> Result<()> {
     let RecordOf::<Transform> { spec, status, id, .. } = entry.record()?;
     let locations = [("Data", &spec.batch.data), ("Output", &spec.batch.output)];
-    page.body = card("Files", parts::definition_list(locations));
+    let files = card("Files", parts::definition_list(locations));
+    let warnings = parts::warnings(status.warnings.iter().chain(&status.warning));
+    page.body = html! { (warnings) (files) };
 
     let Some(command) = &status.command else { return Ok(()) };
     let command_status = logs::command_status(context, command).await?.unwrap_or_default();
     page.body = html! {
-        @if let Some(warning) = &status.warning { p.notice.warning { (parts::render_message(warning)) } }
+        (warnings)
         @if matches!(status.phase, Phase::Stopped | Phase::Failed) {
             p.notice { "The answers so far are saved. " code { "cluster resume " (id) } " continues with the rest." }
         }
         (render_stats(&status, &command_status))
-        (page.body)
+        (files)
         @if command_status.progress.len() > 1 { (card("Instances", render_instances(&command_status))) }
     };
 

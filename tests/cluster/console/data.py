@@ -266,6 +266,7 @@ def check_training(page):
     page.locator("[name=time]").fill("soon")
     page.get_by_text("More options").click()
     page.locator("#ignore").get_by_role("checkbox", name="day", exact=True).check()
+    page.locator("[name=positive]").fill("yes")
     press(page, "Train")
     expect(page.get_by_role("alert")).to_contain_text("soon")
     expect(page.locator("#ignore").get_by_role("checkbox", name="day", exact=True)).to_be_checked()
@@ -284,6 +285,11 @@ def check_training(page):
     uri = f"s3://cohort/pipelines/bookings-2/runs/{run_id}/train/report.json"
     report = get(page, "/data/download", uri).json()
     assert (score, baseline) == (f"{report['test']['auc']:.4f}", "0.5000"), (score, baseline)
+    low, high = report["intervals"]["auc"]
+    expect(page.locator("#report")).to_contain_text(f"95 % interval {low:.4f} to {high:.4f}")
+    expect(page.locator("#check")).to_contain_text("passed its check")
+    expect(page.get_by_role("rowheader", name="precision of “yes”")).to_be_visible()
+    expect(page.locator("main")).not_to_contain_text("not cached")
     check(page, "report")
     result_url = page.url
 
@@ -291,9 +297,18 @@ def check_training(page):
     curl = page.locator("#curl").inner_text()
     assert "price" in curl and "day" not in curl, curl
     assert b"predicted_label" in subprocess.check_output(["bash", "-c", curl])
-    page.locator("#try").get_by_role("button", name="Send", exact=True).click()
+    for price, likely_class in [("$500.00", "no"), ("$1,500.00", "yes")]:
+        page.locator("#row-fields").get_by_label("price").fill(price)
+        page.locator("#try").get_by_role("button", name="Send", exact=True).click()
+        expect(page.locator("#answer-classes td").first).to_have_text(likely_class)
     expect(page.locator("#answer")).to_contain_text("predicted_label")
     check(page, "endpoint")
+
+    # The model is listed once, with the metric that was optimized, and waits for no approval.
+    page.goto(f"{URL}/records/model")
+    expect(page.locator("tbody th")).to_have_text(["bookings-2:1"])
+    expect(page.locator("tbody")).to_contain_text(f"{score} test:auc")
+    expect(page.locator("tbody")).not_to_contain_text("pending")
 
     page.goto(result_url)
     press(page, "Monitor", "link")

@@ -80,7 +80,8 @@ pub(super) async fn section(
         Some(version) => AutoMlResult::read(context, &version.fact.key).await,
         None => None,
     };
-    let sample_request = training_report.and_then(|it| it.example_request());
+    let sample_request = training_report.as_ref().and_then(AutoMlResult::example_request);
+    let classes = training_report.as_ref().and_then(AutoMlResult::classes_as_json);
 
     let known_example = match builtin_algorithm.or(library_algorithm.as_deref()).unwrap_or_default()
     {
@@ -144,7 +145,7 @@ pub(super) async fn section(
             h2 { "Address" }
             .copied { code #address { (url) } button.quiet type="button" data-copy { "Copy" } }
             // Live updates preserve the example until the endpoint's model changes.
-            div id={ "example-" (id) } data-keep data-body=[body] {
+            div id={ "example-" (id) } data-keep data-body=[body] data-classes=[classes] {
                 .copied {
                     pre #curl tabindex="0" { (curl_command(&url, &headers, needs_key, &example)) }
                     button.quiet type="button" data-copy { "Copy" }

@@ -80,10 +80,11 @@ pub(super) async fn fill_page(context: &RequestContext, run: &Run, page: &mut Pa
                 .figures { @for (name, value) in &quality_metrics { (stat_tile(&truncate(name, 60), display::format_metric(*value), "last value")) } }
             }
         }
-        (plots)
-        @if let Some(training_summary) = &training_summary { (training_summary.render_details(context, &run.id)) }
+        // A search has few curves, so its result comes first. For other runs, the curves do.
+        @if let Some(training_summary) = &training_summary { (plots) (training_summary.render_details(context, &run.id)) }
         .figures #figures { (render_stats(run, step.as_ref())) }
         (charts::for_run(context, run))
+        @if training_summary.is_none() { (plots) }
         @if let Some((spec, status)) = &run.workload { (render_rules(spec, status)) }
         @if let Some(status) = status { section.card #timeline { h2 { "Timeline" } (RunTimeline::from_status(status, &checkpoint_records).render_chart()) } }
         @if !child_runs.is_empty() { section.card #nested { h2 { "Nested runs" } (render_nested_runs(run, &child_runs, next_page.is_some())) } }
@@ -117,7 +118,7 @@ fn render_warnings(run: &Run) -> Markup {
         .into_iter()
         .chain(status_warning)
         .chain(findings.map(ToString::to_string));
-    html! { @for text in messages { p.notice.warning { (parts::render_message(&text)) } } }
+    parts::warnings(messages)
 }
 
 fn render_rules(spec: &WorkloadSpec, status: &JobStatus) -> Markup {
@@ -225,9 +226,9 @@ fn render_stats(run: &Run, step: Option<&StepMetrics>) -> Markup {
         @if let Some(fraction) = status.goodput.fraction().filter(|_| reports_steps(run)) {
             (stat_tile("Goodput", format!("{:.1} %", fraction * 100.0), &format!("{} recomputed", format_count(status.goodput.steps_redone, "step"))))
         }
-        @if cost.priced_ms == 0 { (stat_tile("Rank time", format_duration(cost.rank_ms), "no worker prices configured")) }
-        @else if status.cost.unpriced_ms() == 0 { (stat_tile("Cost", display::format_money(cost.paid), &format!("for {} of rank time", format_duration(cost.rank_ms)))) }
-        @else { (stat_tile("Cost", display::format_money(cost.paid), &format!("{} of rank time has no price", format_duration(status.cost.unpriced_ms())))) }
+        @if cost.priced_ms == 0 { (stat_tile("Compute time", format_duration(cost.rank_ms), "the sum over its processes")) }
+        @else if status.cost.unpriced_ms() == 0 { (stat_tile("Cost", display::format_money(cost.paid), &format!("for {} of compute time", format_duration(cost.rank_ms)))) }
+        @else { (stat_tile("Cost", display::format_money(cost.paid), &format!("{} of compute time has no price", format_duration(status.cost.unpriced_ms())))) }
     }
 }
 
@@ -354,7 +355,7 @@ fn render_goodput(goodput: &Goodput) -> Markup {
         let share = format!("{:.1} %", ms as f64 / total as f64 * 100.0);
         (name, html! { progress max=(total) value=(ms) aria-label=(name) {} " " (share) span.muted { " · " (format_duration(ms)) } })
     });
-    html! { section.card #goodput { h2 { "Rank time breakdown" } (parts::definition_list(rows)) } }
+    html! { section.card #goodput { h2 { "Compute time breakdown" } (parts::definition_list(rows)) } }
 }
 
 fn render_nested_runs(parent: &Run, runs: &[Run], has_more: bool) -> Markup {

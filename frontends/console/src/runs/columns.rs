@@ -12,6 +12,7 @@ use serde_json::Value;
 
 use crate::page::{PageError, Result};
 use crate::parts;
+use crate::quality::{metrics_of_fields, objective_metric};
 
 pub(crate) const METRIC_PREFIX: &str = "metrics.";
 pub(crate) const PARAMETER_PREFIX: &str = "hyperparameters.";
@@ -184,11 +185,22 @@ pub(super) fn quality_fields(available_fields: &[String]) -> Vec<String> {
     let ranked_names = crate::quality::rank_quality_metrics(
         available_fields.iter().filter_map(|it| it.strip_prefix(METRIC_PREFIX)),
     );
+    // These tell which metric an `automl` job has optimized.
+    let gain_prefix = format!("{METRIC_PREFIX}{}", crate::quality::GAIN_PREFIX);
+    let gain_fields = available_fields.iter().filter(|field| field.starts_with(&gain_prefix));
+
     ranked_names
         .into_iter()
         .take(2 * MAX_CANDIDATE_METRICS)
         .map(|name| format!("{METRIC_PREFIX}{name}"))
+        .chain(gain_fields.take(MAX_CANDIDATE_METRICS).cloned())
         .collect()
+}
+
+/// Returns whether any of the runs is an `automl` job. Their metrics depend on their tables, so the
+/// Quality column suits them better than any fixed columns.
+pub(super) fn has_automl_run(rows: &[RunRow]) -> bool {
+    rows.iter().any(|row| objective_metric(&metrics_of_fields(&row.0)).is_some())
 }
 
 /// Chooses the columns that distinguish these runs, plus those that the query references.
@@ -219,10 +231,11 @@ pub(super) fn choose_defaults(query: &Query, rows: &[RunRow]) -> Vec<String> {
     let general_columns = ["experiment", "created", "duration"];
     let general_columns =
         general_columns.into_iter().filter(|field| *field != "experiment" || differs(field));
+    let shows_metrics = !has_automl_run(rows);
     let mut seen = BTreeSet::new();
     let columns = general_columns
         .chain(referenced_columns(query))
-        .chain(top_fields(METRIC_PREFIX))
+        .chain(top_fields(METRIC_PREFIX).filter(|_| shows_metrics))
         .chain(top_fields(PARAMETER_PREFIX));
     columns.filter(|field| seen.insert(*field)).map(str::to_owned).collect()
 }

@@ -1,9 +1,9 @@
-//! Hides tuning trials, monitor checks and data-flow previews from the unfiltered runs table, and
-//! links to them instead.
+//! Hides tuning trials, and the runs that train nothing, from the unfiltered runs table: monitor
+//! checks, optimizations, image builds and data-flow previews. The table links to them instead.
 
 use api::now_ms;
 use api::protocol::query::{Condition, Operator, Query};
-use api::spec::command::{COHORT_PYTHON_PACKAGE, KIND_COMMAND};
+use api::spec::command::{BUILD_MODULE, COHORT_PYTHON_PACKAGE, KIND_COMMAND};
 use maud::{Markup, html};
 
 use super::{PATH, read_rows, selection_params};
@@ -16,13 +16,17 @@ use crate::records::{self, KIND_TUNING, SHOW_TRIALS_PARAM};
 pub(super) const AS_OF_PARAM: &str = "as-of";
 /// The record kinds whose child runs are hidden. Each group is read with one query, so its kinds
 /// share that query's result limit.
-const PARENT_KINDS: [&[&str]; 2] = [&[KIND_TUNING], &["monitor", "analysis"]];
+const PARENT_KINDS: [&[&str]; 3] = [&[KIND_TUNING], &["monitor", "analysis"], &["optimization"]];
+pub(super) const EXPLANATION: &str = "Trials are listed under their tuning job, and checks under \
+    their monitor. Optimizations and image builds are left out.";
 
 /// The runs that a table omits.
 pub(crate) struct HiddenRuns {
     /// The newest parent records, as `kind/id`. The filter must name each parent, because it cannot
     /// exclude parents by kind.
     parents: Vec<String>,
+    /// The ids of the newest image builds, which have no parent.
+    builds: Vec<String>,
     is_enabled: bool,
     /// The table's URL parameters, for building links.
     pub(super) fields: FormFields,
@@ -33,7 +37,12 @@ impl HiddenRuns {
     pub(crate) async fn read(context: &RequestContext, fields: &FormFields) -> Result<Self> {
         let mut parents = Vec::new();
         if fields.get(SHOW_TRIALS_PARAM).is_some() || !selection_params(fields).0.is_empty() {
-            return Ok(Self { parents, is_enabled: false, fields: fields.clone() });
+            return Ok(Self {
+                parents,
+                builds: Vec::new(),
+                is_enabled: false,
+                fields: fields.clone(),
+            });
         }
 
         let first_page_ms =
@@ -49,8 +58,18 @@ impl HiddenRuns {
             );
         }
 
+        let build_program = format!("python3 -m {COHORT_PYTHON_PACKAGE}.{BUILD_MODULE}");
+        let filter = vec![
+            Condition::new("created", Operator::LessOrEqual, as_of_ms),
+            Condition::new("program", Operator::Contains, build_program),
+        ];
+        let kinds = vec![KIND_COMMAND.to_owned()];
+        let query = Query { kinds, filter, descending: true, ..Query::default() };
+        let (build_rows, _) = read_rows(context, &query, &[]).await?;
+
         Ok(Self {
             parents,
+            builds: build_rows.iter().map(|row| row.text("id").to_owned()).collect(),
             is_enabled: true,
             fields: fields.with(AS_OF_PARAM, Some(&as_of_ms.to_string())),
         })
@@ -63,7 +82,13 @@ impl HiddenRuns {
         let exclude_previews = self
             .is_enabled
             .then(|| Condition { kind: Some(KIND_COMMAND.into()), ..exclude_previews });
-        exclude_previews.into_iter().chain(self.exclude_children(|_| true)).collect()
+
+        let exclude_builds = Condition::new("id", Operator::NotIn, self.builds.clone());
+        let exclude_builds = (!self.builds.is_empty())
+            .then(|| Condition { kind: Some(KIND_COMMAND.into()), ..exclude_builds });
+
+        let exclude_children = self.exclude_children(|_| true);
+        [exclude_previews, exclude_builds, exclude_children].into_iter().flatten().collect()
     }
 
     /// Returns the conditions that exclude only tuning trials.
@@ -77,9 +102,9 @@ impl HiddenRuns {
     }
 
     /// Renders the newest tuning jobs and a note about the hidden runs. The markup is empty if
-    /// there are no parents.
+    /// there are none.
     pub(super) async fn render_notice(&self, context: &RequestContext) -> Result<Markup> {
-        if self.parents.is_empty() {
+        if self.parents.is_empty() && self.builds.is_empty() {
             return Ok(html! {});
         }
 
@@ -88,7 +113,7 @@ impl HiddenRuns {
         Ok(html! {
             (records::render_tuning_jobs(context, None).await?)
             p.muted #folded {
-                "Trials are listed under their tuning job, and checks under their monitor. Filters, comparisons and the export include them. "
+                (EXPLANATION) " Filters, comparisons and the export include them all. "
                 a href=(show_all_query.to_url(PATH)) { "List them here too" }
             }
         })

@@ -35,10 +35,11 @@ const CREATED_KINDS: [&str; 4] = [Pipeline::NAME, ModelGroup::NAME, KIND_ENDPOIN
 /// The pipeline tag that identifies the form submission that saved it.
 const FORM_TAG: &str = "form";
 /// The fields with one checkbox per column, and their labels.
-const COLUMN_CHECKBOX_FIELDS: [(&str, &str); 3] = [
+const COLUMN_CHECKBOX_FIELDS: [(&str, &str); 4] = [
     ("ignore", "Exclude"),
     ("keep", "Keep, even if they look like ids or leaks"),
     ("series", "Series: for a forecast, the columns that identify each series"),
+    ("known", "Known: for a forecast, the columns whose future values you know, such as prices"),
 ];
 
 struct TrainForm {
@@ -109,8 +110,14 @@ impl TrainForm {
             column(
                 "split-group",
                 "Split by group",
-                "Rows with the same value all go to either the training set or the test set.",
+                "Rows with the same value all go to either the training set or the test set. With a split by time too, the test set has the latest rows of unseen groups.",
             ),
+            FormInput::new(
+                "positive",
+                "Positive class",
+                "With two classes: the one that precision, recall and F1 describe. By default the rarer one.",
+            ),
+            column("weight", "Weight", "A column that says how much each row counts."),
             FormInput::new("problem", "Problem", "")
                 .with_default("auto")
                 .with_options(PROBLEM_TYPES),
@@ -225,6 +232,9 @@ impl TrainForm {
             metric: parse_field(form, "metric")?,
             split_time: column("split-time"),
             split_group: column("split-group"),
+            positive_class: parse_field(form, "positive")?,
+            weight_column: column("weight"),
+            known_columns: self.selected_columns(form, "known"),
             ignore_columns: self.selected_columns(form, "ignore"),
             keep_columns: self.selected_columns(form, "keep"),
             horizon: horizon.map(u32::from),
