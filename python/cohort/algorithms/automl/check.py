@@ -93,7 +93,10 @@ def simple_baselines(training: Training) -> list[Baseline]:
 def compare(
     rows: Predictions, metric: str, baselines: Sequence[Baseline], confidence: float = CONFIDENCE
 ) -> Comparison | None:
-    """Compares a model with the baseline that does best on these rows. Returns None if the metric is undefined."""
+    """Compares a model with the baseline that does best on these rows. Returns None if they cannot show a gain."""
+    if rows.cluster_count < 2:
+        return None
+
     bootstrap = Bootstrap(rows)
     scores = bootstrap.metrics(rows)
     has_classes = rows.guesses is not None
@@ -123,8 +126,6 @@ def compare(
             name = f"random guessing, which can reach {min(1, 0.5 + margin):.2g} on so few rows"
             return Comparison("tie", "auc", float(scores["auc"][0]), interval, name, 0.5)
 
-    if rows.cluster_count < 2:
-        verdict = "tie"
     return Comparison(
         verdict,
         metric,

@@ -290,7 +290,7 @@ def prepare_table(
 
     if settings["positive"]:
         data.positive = targets.find_positive_class(target, data.classes, settings["positive"])
-    elif target.problem == "binary":
+    elif len(data.classes or ()) == 2:
         labels = data.train.labels
         data.positive = positive_class(numpy.bincount(labels, data.train.weights(labels)))
 

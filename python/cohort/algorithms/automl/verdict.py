@@ -147,17 +147,17 @@ class Judge:
     def compare_on_test(self) -> tuple[Comparison | None, str]:
         """Returns the comparison with the baseline, and the opening words that say which rows it uses."""
         rows = self.rows_without_copies()
-        comparison = compare(rows, self.metric, self.baselines) if len(rows.labels) else None
+        comparison = compare(rows, self.metric, self.baselines)
         scope = "" if rows is self.test else "without the copies of training rows, "
 
-        is_undecided = comparison.verdict == "tie" if comparison else rows is not self.test
-        if is_undecided and rows.cluster_count < SMALL_TEST_CLUSTERS:
+        is_small = rows.cluster_count < SMALL_TEST_CLUSTERS
+        if not comparison or (comparison.verdict == "tie" and is_small):
             pooled_rows = (
                 concatenate(self.validation, rows) if len(rows.labels) else self.validation
             )
             pooled = compare(pooled_rows, self.metric, self.baselines, VALIDATION_CONFIDENCE)
             if pooled and (pooled.verdict == "better" or not comparison):
-                return pooled, "the test has few independent rows; with the validation rows, "
+                return pooled, "the test alone cannot show a gain; with the validation rows, "
         return comparison, scope
 
     def check(self) -> Settings:
@@ -182,7 +182,7 @@ class Judge:
                 self.report_split(split)
 
         if not comparison:
-            reason = "the test rows all have the same target, so they cannot show a gain"
+            reason = "the held-out rows have only one target or group, so they cannot show a gain"
             baseline = {"name": self.baselines[0].name, "score": None}
             outcome = {"passed": False, "verdict": "untested", "reason": reason}
             return outcome | {"metric": self.metric, "score": None, "baseline": baseline}
