@@ -373,7 +373,7 @@ fn model_is_deployed_monitored_and_retrained_from_generated_files() {
     assert!(stderr.contains("is not deployed: its test score is 0."), "{stderr}");
     assert!(stderr.contains("test auc 0.") && stderr.contains("baseline 0.5000"), "{stderr}");
     assert!(stderr.contains(" (gain "), "{stderr}");
-    assert!(stdout.contains("the model failed its check: "), "{stdout}");
+    assert!(stdout.contains("warning: the model fails the check"), "{stdout}");
     assert!(stdout.contains(&format!("still serves `{MODEL_NAME}:1`")), "{stdout}");
     assert_eq!(first_version["failed_check"], Value::Null);
     assert!(run_json(&["models", &format!("{MODEL_NAME}:2")])["failed_check"].is_string());

@@ -11,6 +11,8 @@ use serde_json::Value;
 
 const MAX_ERROR_CHARS: usize = 300;
 const MASK: &str = "…";
+/// These cells can stand above a number in a table without a header.
+const MISSING_VALUES: [&str; 6] = ["", "na", "n/a", "null", "none", "?"];
 
 /// Describes a failed response on one line, such as "500 Internal Server Error (KeyError): 'tax'".
 pub(super) fn describe_failure(status: StatusCode, response: &[u8], request: &[u8]) -> String {
@@ -55,11 +57,26 @@ fn words(text: &str) -> impl Iterator<Item = String> {
     text.split(|it| !is_word_character(it)).filter(|it| !it.is_empty()).map(str::to_lowercase)
 }
 
-/// Returns the words of a request, except the keys of its JSON objects, which name columns.
+/// Returns a CSV table without its header. The first line counts as a header only if it has a name
+/// above a number.
+fn without_csv_header(table: &str) -> &str {
+    let Some((first_line, rows)) = table.split_once('\n') else { return table };
+    let second_line = rows.lines().next().unwrap_or_default();
+
+    let is_number = |cell: &str| cell.trim().parse::<f64>().is_ok();
+    let is_name = |cell: &str| {
+        !is_number(cell) && !MISSING_VALUES.contains(&cell.trim().to_lowercase().as_str())
+    };
+    let mut columns = first_line.split(',').zip(second_line.split(','));
+    let has_header = first_line.split(',').all(is_name) && columns.any(|(_, cell)| is_number(cell));
+    if has_header { rows } else { table }
+}
+
+/// Returns the words of a request, except the names of columns: JSON keys, or a CSV header.
 fn private_words(request: &[u8]) -> BTreeSet<String> {
     let documents = serde_json::Deserializer::from_slice(request).into_iter::<Value>();
     let Ok(mut pending) = documents.collect::<Result<Vec<_>, _>>() else {
-        return words(&String::from_utf8_lossy(request)).collect();
+        return words(without_csv_header(&String::from_utf8_lossy(request))).collect();
     };
 
     let mut private = BTreeSet::new();
@@ -106,6 +123,8 @@ mod tests {
             (r#"{"error": "no column `tax`"}"#, &json_request[..], ": no column `tax`"),
             (traceback, json_request, " (ValueError): bad age … of …"),
             ("cannot\nparse 'Lee'", b"Ann Lee,41\n", ": cannot parse '…'"),
+            ("bad age of Ann", b"name,age\nAnn,41\n", ": bad age of …"),
+            ("bad row of Ann", b"Ann,NA\nBo,41\n", ": bad row of …"),
             ("float32 got 0.25", b"\x93NUMPY", ": float32 got ….…"),
             ("41", json_request, ""),
             ("", json_request, ""),

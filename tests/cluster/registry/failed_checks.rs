@@ -80,7 +80,11 @@ fn a_model_that_its_program_marks_is_never_deployed_without_a_warning() {
     assert!(run_cli(folder, "models churn").stdout.contains(warning));
     assert_warns(folder, "deploy churn@best", warning);
     assert_eq!(run_json("get endpoint churn")["status"]["warnings"], json!([warning]));
-    assert_warns(folder, "transform churn --data save.sh --output out", warning);
+    assert_warns(
+        folder,
+        "transform churn --data save.sh --content-type text/plain --output out",
+        warning,
+    );
 
     let stderr = run_cli(folder, "deploy sound --name churn").expect_code(0).stderr;
     assert!(!stderr.contains("failed its check"), "{stderr}");
@@ -110,7 +114,9 @@ fn a_pipeline_shows_its_steps_warnings_and_marks_the_model_that_it_refuses() {
     assert!(stderr.contains("warning: train: the table has 3 rows"), "{stderr}");
     assert!(stderr.contains("false: 0.6 >= 0.9 (auc >= least)"), "{stderr}");
 
-    let description = run_cli(folder, "pipeline show checked").stdout;
+    let run_id = run_cli(folder, "--json pipeline runs").last_json()["run"].take();
+    let description =
+        run_cli(folder, &format!("pipeline show {}", run_id.as_str().expect("an id"))).stdout;
     assert!(description.contains("warning: train: the table has 3 rows"), "{description}");
     let version = run_cli(folder, "--json models churn:1").last_json();
     let reason = version["failed_check"].as_str().expect("a mark");

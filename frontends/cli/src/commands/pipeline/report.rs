@@ -192,8 +192,10 @@ fn format_score(step: &StepStatus) -> Option<String> {
     let metric_for = |part: &str| metrics.get(&format!("{part}:{name}"));
 
     let test_score = scores::format_score(name, metric_for("test")?);
-    let baseline_score = scores::format_score(name, metric_for("baseline")?);
-    let gain = metric_for("gain")?.as_f64()?;
+    // A forecast's `baseline` is always the last season, which another simple forecast may beat.
+    let baseline = metric_for("strongest_baseline").or_else(|| metric_for("baseline"))?;
+    let baseline_score = scores::format_score(name, baseline);
+    let gain = metric_for("strongest_gain").or_else(|| metric_for("gain"))?.as_f64()?;
     let meaning = match gain >= 0.005 {
         true => format!(": it removes {:.0} % of the baseline's error", gain * 100.0),
         false => String::new(),

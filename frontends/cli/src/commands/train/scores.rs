@@ -4,7 +4,7 @@
 use coordinator_core::kinds::pipeline::to_plain_string;
 use serde_json::Value;
 
-use super::report::{TableRows, array_items};
+use super::report::{TableRows, array_items, warnings};
 use crate::output;
 
 /// These metrics have no unit, so four decimals show all that matters.
@@ -97,11 +97,15 @@ pub(super) fn explanations(report: &Value) -> Vec<String> {
     [class_note, weight_note, verdict(report)].into_iter().flatten().collect()
 }
 
-/// Says whether the model passed the check against the strongest simple baseline, and why.
+/// Says whether the model passed the check against the strongest simple baseline, and why. Returns
+/// `None` if one of the report's warnings says so.
 fn verdict(report: &Value) -> Option<String> {
     let check = &report["check"];
     let outcome = if check["passed"].as_bool()? { "passed" } else { "failed" };
-    Some(format!("the model {outcome} its check: {}", to_plain_string(&check["reason"])))
+    let reason = check["reason"].as_str()?;
+
+    let is_in_warning = warnings(report).iter().any(|warning| warning.contains(reason));
+    (!is_in_warning).then(|| format!("the model {outcome} its check: {reason}"))
 }
 
 #[cfg(test)]
