@@ -55,6 +55,12 @@ def reference_prediction(task: str, model: str, body: Any) -> Any:
         return {"text": generate_text(model, is_causal, body["inputs"], **body["parameters"])}
     if task == "summarization":
         return {"summary_text": generate_text(model, False, body)}
+    if task == "translation":
+        return {"translation_text": generate_text(model, False, body)}
+    if task.startswith("translation_"):
+        settings = transformers.AutoConfig.from_pretrained(model).task_specific_params[task]
+        prompt = settings.pop("prefix") + body
+        return {"translation_text": generate_text(model, False, prompt, **settings)}
     if task == "sentence-similarity":
         return {"embedding": sentence_transformers.SentenceTransformer(model).encode(body).tolist()}
     if task == "text-ranking":

@@ -156,3 +156,21 @@ except pipelines.Unusable as error:
     assert "no weights `classifier.bias`" in str(error), error
 else:
     raise AssertionError("random classes are served")
+
+# JumpStart's handlers accept TGI's parameters, too.
+from cohort.serving.hub.forms import HubHandlers
+
+pipeline = pipelines.Seq2SeqPipeline(t5, tokenizer, pipelines.SEQUENCE, "generated_text")
+t5.name_or_path = str(folder.with_name("t5"))
+handlers = HubHandlers(pipeline)
+
+
+def generate(**parameters):
+    body = {"inputs": "a b", "parameters": {"max_new_tokens": 8, "do_sample": True, **parameters}}
+    request = handlers.decode(json.dumps(body).encode(), "application/json", pipeline)
+    return handlers.predict(request, pipeline)[0]["generated_text"]
+
+
+sample = generate(seed=1, details=False)
+assert sample != generate(seed=2)
+assert generate(seed=1, return_full_text=True) == "a b" + sample

@@ -65,6 +65,10 @@ pub struct CatalogueEntry {
     pub tested: bool,
     #[serde(default = "default_instance_type")]
     pub instance_type: String,
+    /// Whether the SDK's endpoints use TGI's format although the id would select DJL's. Not sent to
+    /// clients, since those of earlier releases reject unknown fields.
+    #[serde(default, skip_serializing)]
+    pub tgi_format: bool,
 }
 
 /// An example inference request.
@@ -136,6 +140,17 @@ impl CatalogueEntry {
             (!self.tested, "untested"),
         ];
         conditions.into_iter().filter_map(|(applies, badge)| applies.then_some(badge)).collect()
+    }
+
+    /// Returns a notice for those who use the model, if it is untested.
+    pub fn untested_notice(&self) -> Option<String> {
+        (!self.tested).then(|| {
+            format!(
+                "`{}` is untested: its responses in Cohort have not been compared with those of \
+                 its own library",
+                self.id
+            )
+        })
     }
 
     /// Returns the shell commands that deploy the model and send its example request.

@@ -151,7 +151,13 @@ fn catalog_entry_fields(entry: &CatalogueEntry) -> Value {
     let content_type = &entry.example.content_type;
     let body = &entry.example.body;
     let body = serde_json::from_str::<Value>(body).unwrap_or_else(|_| body.as_str().into());
-    let example = json!({ "example": { "content_type": content_type, "body": body } });
+    let mut example = json!({ "content_type": content_type, "body": body });
+    if entry.task.ends_with("-generation") {
+        // Notebooks find the text in a response with this JMESPath expression.
+        let text_path = if uses_djl(entry) { "generated_text" } else { "[0].generated_text" };
+        example["output_keys"] = json!({ "generated_text": text_path });
+    }
+
     json!({
         "url": format!("https://huggingface.co/{}", entry.model),
         "training_supported": entry.fine_tune,
@@ -164,7 +170,9 @@ fn catalog_entry_fields(entry: &CatalogueEntry) -> Value {
             "default_accept_type": "application/json",
             "supported_accept_types": ["application/json", "application/json;verbose"],
         },
-        "default_payloads": (!entry.example.body.starts_with('@')).then_some(example),
+        "default_payloads": (!entry.example.body.starts_with('@')).then(|| json!({ "example": example })),
+        // This is the only text that the SDK prints by default and still accepts the model.
+        "deprecate_warn_message": entry.untested_notice(),
     })
 }
 
@@ -189,10 +197,15 @@ fn describe_hyperparameters(folder: &str) -> Value {
 fn hosting_image_for(entry: &CatalogueEntry) -> String {
     let uses_legacy_format = entry.id.starts_with("huggingface-text");
     match entry.task.ends_with("-generation") && !uses_legacy_format {
-        true if entry.id.starts_with("meta-") => format!("{REGISTRY}/djl-inference:1"),
+        true if uses_djl(entry) => format!("{REGISTRY}/djl-inference:1"),
         true => format!("{REGISTRY}/{TGI_IMAGE}"),
         false => format!("{REGISTRY}/{}:1", python::hub::IMAGE),
     }
+}
+
+/// Returns whether a language model responds in DJL's format, as most of Meta's do on AWS.
+fn uses_djl(entry: &CatalogueEntry) -> bool {
+    entry.id.starts_with("meta-") && !entry.tgi_format
 }
 
 fn model_key(task: &str, model: &str) -> String {

@@ -2,6 +2,7 @@
 
 import io
 import json
+import logging
 import tempfile
 from contextlib import redirect_stdout
 from pathlib import Path
@@ -28,6 +29,19 @@ manifest = boto3.client("s3").get_object(
 assert TINY_MODEL_ID in {listing["model_id"] for listing in json.load(manifest["Body"])}
 tunable_models = list_jumpstart_models("training_supported == true")
 assert TINY_MODEL_ID in tunable_models and "our-llm-closed" not in tunable_models, tunable_models
+
+# As on AWS, Llama 2 responds in TGI's format and Llama 3 in DJL's. The SDK warns that both are untested.
+sdk_log = io.StringIO()
+logging.getLogger("sagemaker.jumpstart").addHandler(logging.StreamHandler(sdk_log))
+for model_id, image, text_path in [
+    ("meta-textgeneration-llama-2-7b-f", "tgi-inference", "[0].generated_text"),
+    ("meta-textgeneration-llama-3-8b", "djl-inference", "generated_text"),
+]:
+    llama = JumpStartModel(model_id, **COMMON_OPTIONS)
+    assert image in llama.image_uri, llama.image_uri
+    example = llama.retrieve_example_payload().raw_payload
+    assert example["output_keys"] == {"generated_text": text_path}, example
+    assert f"`{model_id}` is untested" in sdk_log.getvalue(), sdk_log.getvalue()
 
 model_args = {"model_id": TINY_MODEL_ID, "model_version": "1.*"}
 defaults = hyperparameters.retrieve_default(**model_args)

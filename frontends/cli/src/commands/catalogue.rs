@@ -53,8 +53,12 @@ pub(super) async fn resolve_model(
     uri: &str,
 ) -> Result<Option<(HubUri, Option<String>)>> {
     let Some(id) = uri.strip_prefix(SCHEME) else { return Ok(None) };
-    let CatalogueEntry { id, model, task, deploy: is_deployable, .. } =
-        find_entry(global, id).await?;
+    let entry = find_entry(global, id).await?;
+    if let Some(notice) = entry.untested_notice().filter(|_| entry.deploy) {
+        eprintln!("note: {notice}");
+    }
+
+    let CatalogueEntry { id, model, task, deploy: is_deployable, .. } = entry;
     if !is_deployable {
         let hint = format!("`cluster catalogue {id}` shows instructions");
         return Err(CliError::usage(untrained_model_message(&model)).with_hint(hint));

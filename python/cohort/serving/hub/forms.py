@@ -31,6 +31,8 @@ OPENAI_EMBEDDINGS_TYPE = "application/x-openai-embeddings"
 GENERATION_TASKS = ("text-generation", *pipelines.SEQ2SEQ_OUTPUT_KEYS)
 TEXT_INPUT_TASKS = ("text-classification", "token-classification", "sentence-similarity")
 MAX_TEXTS = 2048
+# The parameters of TGI, which serves JumpStart's newer models, that `generate` does not know.
+TGI_PARAMETERS = {"seed", "stop", "details", "decoder_input_details"}
 VERBOSE_KEYS = ("labels", "predicted_label", "score", "start", "end")
 
 
@@ -149,6 +151,8 @@ class HubHandlers(HuggingFaceHandlers):
             return ParsedRequest(lambda: self.rank(payload))
         if "text_inputs" in payload and "inputs" not in payload:
             return ParsedRequest(lambda: self.predict_generation(payload))
+        if self.has_tgi_parameters(payload):
+            return ParsedRequest(lambda: self.predict_tgi(payload["inputs"], payload["parameters"]))
         if "audio_input" in payload:
             return ParsedRequest(lambda: self.listen(payload.pop("audio_input"), payload))
         if "sequences" in payload and self.task == "zero-shot-classification":
@@ -324,6 +328,39 @@ class HubHandlers(HuggingFaceHandlers):
             f"{key}s": [generation[key] for generation in generations[0]]
             for key in generations[0][0]
         }
+
+    def has_tgi_parameters(self, data: dict[str, Any]) -> bool:
+        """Returns whether a request is in TGI's format, and the pipeline cannot take it as it is."""
+        parameters = data.get("parameters")
+        if not isinstance(data.get("inputs"), str) or not isinstance(parameters, dict):
+            return False
+        if self.task == pipelines.SEQUENCE and "return_full_text" in parameters:
+            return True
+        is_generative = self.task in ("text-generation", pipelines.SEQUENCE)
+        return is_generative and not TGI_PARAMETERS.isdisjoint(parameters)
+
+    def predict_tgi(self, prompt: str, parameters: dict[str, Any]) -> Any:
+        import transformers
+
+        pipelines.check_request_limits(prompt, parameters, self.model)
+        for name in ("details", "decoder_input_details"):
+            if parameters.pop(name, False):
+                raise RequestError(400, f"`{name}` is not available for this model: remove it")
+
+        if stop := parameters.pop("stop", None):
+            parameters["stop_strings"] = validate_texts("stop", stop)
+            parameters["tokenizer"] = self.model.tokenizer
+        if (seed := parameters.pop("seed", None)) is not None:
+            if not isinstance(seed, int):
+                raise RequestError(400, f"`seed` is {seed!r:.80}, expected an integer")
+            # TGI takes 64 bits, but NumPy only 32.
+            transformers.set_seed(seed % 2**32)
+
+        # The output of an encoder-decoder model does not begin with the prompt.
+        adds_prompt = self.task == pipelines.SEQUENCE and parameters.pop("return_full_text", False)
+        prefix = prompt if adds_prompt else ""
+        generations = self.generate(validate_texts("inputs", prompt)[0], parameters)
+        return [{"generated_text": prefix + it["generated_text"]} for it in generations]
 
     def predict_image(self, image: Any) -> Any:
         from PIL import ImageOps
