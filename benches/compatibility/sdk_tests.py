@@ -5,7 +5,8 @@ Usage: benches/compatibility/sdk_tests.py CLUSTER {2,3} CHECKOUT PYTHON RESULTS 
 
 CHECKOUT is aws/sagemaker-python-sdk at the revision in sdk_tests.toml, outside this project. PYTHON is a Python 3.10
 with the SDK of that checkout, pytest-timeout, mock and scikit-learn. Version 2 also needs 'pytest<8', 'setuptools<72',
-awslogs, stopit, fabric, pyvis, sagemaker-experiments, contextlib2, nbformat and pyarrow. The clusters need uv.
+awslogs, beautifulsoup4, build, contextlib2, fabric, nbformat, pyarrow, pyvis, sagemaker-experiments, stopit and
+'xgboost<1.8'. Some tests write into the checkout. The clusters need uv.
 
 Some tests name AWS's hosts, so everything runs in a network namespace that reaches only the package index. The folder
 RESULTS gets each test's result and the logs. Running the command again continues with the tests that have no result.
@@ -19,6 +20,7 @@ import contextlib
 import json
 import os
 import re
+import secrets
 import signal
 import subprocess
 import sys
@@ -41,6 +43,8 @@ REQUIRED_SHARE = 0.9
 SLOTS = 16
 # These tests only submit a job. Without a package index, their cluster installs no PyTorch.
 SUBMIT_ONLY_FOLDER = "/shallow/"
+# These tests expect S3 to encrypt every object, as AWS does.
+ENCRYPTED_FILE = "tests/integ/test_data_upload.py"
 PYPI_INDEX = "https://pypi.org/simple"
 PYPI_FILES_HOST = "files.pythonhosted.org"
 
@@ -73,6 +77,8 @@ class Runner:
             log_path.with_suffix(".cluster.log").open("w") as cluster_log,
         ):
             cluster.env = self.cluster_environment(file, folder)
+            if file == ENCRYPTED_FILE:
+                cluster.env["COHORT_CONFIG"] = str(write_encrypting_config(Path(folder)))
             cluster.start_local(f"--slots={SLOTS}", stderr=cluster_log)
             environment = cluster.env | cluster.run_json("env") | {"TMPDIR": folder}
             self.run_pytest(file, names, environment, log_path)
@@ -161,6 +167,16 @@ class Runner:
         folder.mkdir()
         (folder / "sdk_plugin.py").symlink_to(HERE / "sdk_plugin.py")
         return folder
+
+
+def write_encrypting_config(folder: Path) -> Path:
+    key_file = folder / "key"
+    key_file.touch(0o600)
+    key_file.write_text(secrets.token_hex(32))
+
+    config = folder / "cluster.toml"
+    config.write_text(f'[store.encryption]\nkey_file = "{key_file}"\n')
+    return config
 
 
 def find_reason(result: Result, known_failures: list[dict[str, str]]) -> str:
