@@ -1,7 +1,11 @@
 //! Tests the SageMaker-compatible API with the official clients: boto3 and the SageMaker SDK.
 
 mod algorithms;
+mod explanations;
+mod ignored;
 mod serving;
+mod settings;
+mod setup;
 mod suites;
 
 use std::fs;
