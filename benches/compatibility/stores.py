@@ -105,6 +105,14 @@ def check_objects(harness: StoreHarness) -> None:
     assert error_code_of(lambda: s3.put_object(**conditional_put)) == "PreconditionFailed"
     assert error_code_of(lambda: s3.get_object(**object_location("data/none"))) == "NoSuchKey"
 
+    if harness.scheme != "s3":
+        # Google and Azure never see these members, so the cluster must check them.
+        upload = object_location("data/none") | {"Body": "a"}
+        hold = {"ObjectLockLegalHoldStatus": "ON"}
+        assert error_code_of(lambda: s3.put_object(**upload, **hold)) == "NotImplemented"
+        wrong_checksum = {"ChecksumCRC32": "AAAAAA=="}
+        assert error_code_of(lambda: s3.put_object(**upload, **wrong_checksum)) == "BadDigest"
+
     names = ["o/a", "o/a b+c%20&<ü>.txt", "o/ab", "o/b/1", "o/b/2", "o/empty"]
     for name in names:
         s3.put_object(**object_location(name), Body=b"" if name == "o/empty" else name.encode())

@@ -88,6 +88,10 @@ resource "aws_s3_object" "code" {
 resource "aws_ecr_repository" "images" {
   name         = "churn/serving"
   force_delete = true
+
+  image_scanning_configuration {
+    scan_on_push = false
+  }
 }
 
 resource "aws_sagemaker_model" "churn" {

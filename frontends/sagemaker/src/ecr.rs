@@ -26,6 +26,10 @@ use crate::values::{
 /// caller's own keys.
 const REPORTED_TOKEN_LIFETIME_MS: u64 = 12 * 3_600_000;
 const DEFAULT_PAGE_SIZE: u64 = 100;
+/// The members of `CreateRepository` that have no effect but are read back, each with the record's
+/// tag that holds its JSON. Terraform would otherwise replace the repository on every run.
+const ECHOED_MEMBERS: [(&str, &str); 2] =
+    [("encryptionConfiguration", "ecr.encryption"), ("imageScanningConfiguration", "ecr.scanning")];
 
 impl From<oci::RegistryError> for ApiError {
     fn from(oci::RegistryError { status, code, message }: oci::RegistryError) -> Self {
@@ -62,10 +66,8 @@ pub(crate) async fn handle_operation(
             Err(ApiError::new("InvalidParameterException", message))
         }
         "CreateRepository" => {
-            let record = images.create(name).await?;
-            if !array_items(&request["tags"]).is_empty() {
-                change_tags(call, &record).await?;
-            }
+            let mut record = images.create(name).await?;
+            change_tags(call, &mut record).await?;
             Ok(json!({ "repository": describe_repository(caller, &record) }))
         }
         "ListTagsForResource" | "TagResource" | "UntagResource" => {
@@ -75,11 +77,13 @@ pub(crate) async fn handle_operation(
                 ApiError::new("InvalidParameterException", message)
             })?;
 
-            let record = images.repository(name).await?;
-            match is_read_only {
-                true => Ok(json!({ "tags": crate::tags::to_json(&record.tags) })),
-                false => change_tags(call, &record).await.map(|()| json!({})),
+            let mut record = images.repository(name).await?;
+            if !is_read_only {
+                return change_tags(call, &mut record).await.map(|()| json!({}));
             }
+
+            record.tags.retain(|key, _| ECHOED_MEMBERS.iter().all(|(_, tag)| key != tag));
+            Ok(json!({ "tags": crate::tags::to_json(&record.tags) }))
         }
         "DescribeRepositories" => {
             let names = string_items(&request["repositoryNames"]);
@@ -143,11 +147,18 @@ pub(crate) async fn handle_operation(
     }
 }
 
-/// Adds the request's `tags` to a repository, and removes its `tagKeys`.
-async fn change_tags(call: OperationCall<'_>, record: &RecordOf<Image>) -> Result<()> {
-    let new_tags = crate::values::parse_tags(&json!({ "Tags": call.request["tags"] }));
+/// Adds the request's `tags` and [`ECHOED_MEMBERS`] to a repository, and removes its `tagKeys`.
+async fn change_tags(call: OperationCall<'_>, record: &mut RecordOf<Image>) -> Result<()> {
+    let mut new_tags = crate::values::parse_tags(&json!({ "Tags": call.request["tags"] }));
+    for (member, tag) in ECHOED_MEMBERS {
+        new_tags.extend(call.request.get(member).map(|value| (tag.to_owned(), value.to_string())));
+    }
+
     let removed_keys = string_items(&call.request["tagKeys"]);
-    call.api.client.tag(Image::NAME, &record.id, new_tags, removed_keys).await?;
+    if !new_tags.is_empty() || !removed_keys.is_empty() {
+        record.tags =
+            call.api.client.tag(Image::NAME, &record.id, new_tags, removed_keys).await?.tags;
+    }
     Ok(())
 }
 
@@ -169,11 +180,19 @@ fn authorization_token(api: &ApiContext, caller: &ApiCaller, access_key: &str) -
 fn describe_repository(caller: &ApiCaller, record: &RecordOf<Image>) -> Value {
     let name = &record.spec.repository;
     let region = &caller.region;
-    json!({
+    let mut description = json!({
         "registryId": AWS_ACCOUNT_ID, "repositoryName": name, "createdAt": to_epoch_seconds(record.created_ms), "imageTagMutability": "MUTABLE",
         "repositoryArn": format!("arn:aws:ecr:{region}:{AWS_ACCOUNT_ID}:repository/{name}"),
         "repositoryUri": format!("{AWS_ACCOUNT_ID}.dkr.ecr.{region}.amazonaws.com/{name}"),
-    })
+    });
+
+    for (member, tag) in ECHOED_MEMBERS {
+        let value = record.tags.get(tag).and_then(|json| serde_json::from_str::<Value>(json).ok());
+        if let Some(value) = value.filter(Value::is_object) {
+            description[member] = value;
+        }
+    }
+    description
 }
 
 fn tag_or_digest(id: &Value) -> &str {

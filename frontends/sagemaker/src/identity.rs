@@ -22,7 +22,7 @@ use crate::topics::xml_error;
 /// The role that every user has.
 const DEFAULT_ROLE: &str = "cohort";
 /// The changes that succeed for every user. Earlier releases stored nothing, and so accepted them
-/// from viewers too.
+/// from viewers too. A leader from such a release still stores nothing.
 const OPEN_OPERATIONS: [&str; 8] = [
     "AttachRolePolicy",
     "CreatePolicy",
@@ -121,11 +121,14 @@ impl IamCall<'_> {
         (1..).map_while(tag).collect()
     }
 
-    /// Finds a role or policy. That of another project does not exist for the caller.
+    /// Finds a role or policy. That of another project does not exist for the caller. During an
+    /// upgrade, a leader from an earlier release rejects the kind as invalid.
     async fn find<K: Kind>(&self, title: &str) -> Result<Option<RecordOf<K>>> {
         match self.api.client.record::<K>(record_name(title).as_str()).await {
             Ok(record) => Ok(Some(record)),
-            Err(ClientError::NotFound(_) | ClientError::Denied(_)) => Ok(None),
+            Err(ClientError::NotFound(_) | ClientError::Denied(_) | ClientError::Invalid(_)) => {
+                Ok(None)
+            }
             Err(error) => Err(error.into()),
         }
     }
@@ -146,16 +149,18 @@ impl IamCall<'_> {
 
             match self.api.client.apply::<K>(name, &spec, self.tags(), precondition).await {
                 Err(ClientError::Conflict(_) | ClientError::Exists(_)) => {}
-                result => return self.forgive_denial(result).map(|()| spec),
+                result => return self.forgive_rejection(result).map(|()| spec),
             }
         }
         Err(ApiError::new("ConcurrentModification", format!("others keep changing `{title:.128}`")))
     }
 
     /// Lets one of the [`OPEN_OPERATIONS`] succeed although its change was not stored.
-    fn forgive_denial<T>(&self, result: Result<T, ClientError>) -> Result<()> {
+    fn forgive_rejection<T>(&self, result: Result<T, ClientError>) -> Result<()> {
         match result {
-            Err(ClientError::Denied(reason)) if OPEN_OPERATIONS.contains(&self.operation()) => {
+            Err(ClientError::Denied(reason) | ClientError::Invalid(reason))
+                if OPEN_OPERATIONS.contains(&self.operation()) =>
+            {
                 tracing::warn!(operation = self.operation(), reason, "an IAM change is not stored");
                 Ok(())
             }

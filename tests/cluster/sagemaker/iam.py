@@ -77,7 +77,11 @@ same([iam.list_role_tags(**ROLE)["Tags"], iam.list_role_policies(**ROLE)["Policy
 
 # The tags of a repository.
 ecr = boto3.client("ecr")
-arn = ecr.create_repository(repositoryName="team/a", tags=TAGS)["repository"]["repositoryArn"]
+encryption = {"encryptionType": "AES256"}
+ecr.create_repository(repositoryName="team/a", tags=TAGS, encryptionConfiguration=encryption)
+(repository,) = ecr.describe_repositories(repositoryNames=["team/a"])["repositories"]
+same(repository["encryptionConfiguration"], encryption)
+arn = repository["repositoryArn"]
 same(ecr.list_tags_for_resource(resourceArn=arn)["tags"], TAGS)
 ecr.tag_resource(resourceArn=arn, tags=[{"Key": "stage", "Value": "test"}])
 ecr.untag_resource(resourceArn=arn, tagKeys=["team"])

@@ -63,6 +63,17 @@ same(server.get_public_access_block(**BUCKET)["PublicAccessBlockConfiguration"],
 administrator.delete_public_access_block(**BUCKET)
 refused("NoSuchPublicAccessBlockConfiguration", member.get_public_access_block, **BUCKET)
 
+# The same holds for the protection of earlier versions.
+member.put_bucket_versioning(**BUCKET, VersioningConfiguration={"Status": "Enabled"})
+refused(
+    "administrator",
+    member.put_bucket_versioning,
+    **BUCKET,
+    VersioningConfiguration={"Status": "Suspended"},
+)
+refused("administrator", member.delete_bucket_lifecycle, **BUCKET)
+refused("administrator", member.delete_bucket_encryption, **BUCKET)
+
 # A policy would grant access on the server, so it stays in the cluster.
 statement = {
     "Effect": "Allow",

@@ -2,8 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use axum::http::HeaderMap;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use s3s::checksum::ChecksumHasher;
+use s3s::crypto::{Checksum as _, Md5};
+use s3s::{S3Result, s3_error};
 
 /// Base64 checksums, keyed by header name.
 pub(super) type Checksums = BTreeMap<String, String>;
@@ -66,6 +69,30 @@ pub(super) fn new_hasher(is_wanted: impl Fn(&str) -> bool) -> ChecksumHasher {
         crc64nvme: crc64nvme.then(Default::default),
         sha1: sha1.then(Default::default),
         sha256: sha256.then(Default::default),
+    }
+}
+
+/// Returns the value of the header `Content-MD5` for a body.
+pub(super) fn content_md5(body: &[u8]) -> String {
+    let mut md5 = Md5::new();
+    md5.update(body);
+    BASE64_STANDARD.encode(md5.finalize())
+}
+
+/// Verifies the checksums in the headers of an upload whose body is in memory.
+pub(super) fn verify_body(headers: &HeaderMap, body: &[u8]) -> S3Result<()> {
+    let mut hasher = new_hasher(|name| headers.contains_key(name));
+    hasher.update(body);
+    let mut sums = checksums_in!(hasher.finalize());
+    if headers.contains_key("content-md5") {
+        sums.insert("content-md5".to_owned(), content_md5(body));
+    }
+
+    match sums.iter().find(|(name, sum)| headers.get(*name).is_some_and(|sent| sent != *sum)) {
+        Some((name, sum)) => {
+            Err(s3_error!(BadDigest, "{name} does not match the content, which has {sum}"))
+        }
+        None => Ok(()),
     }
 }
 

@@ -8,12 +8,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use api::config::StoreSection;
+use api::spec::buckets::is_outside_s3;
 use axum::http::{Extensions, HeaderMap, HeaderValue, Method, Uri, header};
-use base64::prelude::{BASE64_STANDARD, Engine as _};
 use coordinator_core::permissions::AccessRequest;
 use futures::{StreamExt, TryStreamExt, stream};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
-use s3s::crypto::{Checksum as _, Md5};
 use s3s::dto::{CopySource, Delete, DeleteObjectsOutput, DeletedObject};
 use s3s::route::S3Route;
 use s3s::xml::{Deserialize as _, Deserializer, Serialize as _, Serializer};
@@ -25,6 +24,7 @@ use tokio::sync::Semaphore;
 use super::access::{
     BucketAccessRequest, COPY_SOURCE_HEADER, S3RequestContext, is_for_store, to_s3_error,
 };
+use super::checksums;
 use super::members::OWNER_HEADERS;
 use super::settings::{Review, ServerChange, Setting, tags_of_new_bucket};
 use super::store_bucket::{store_to_s3_error, to_s3_body};
@@ -50,7 +50,7 @@ const OBJECT_PARAMETERS: &str =
 const FORWARDED_HEADER_PREFIXES: &str = "accept-ranges cache-control content- etag expires if- last-modified range x-amz-checksum- \
     x-amz-copy-source- x-amz-meta x-amz-mp-parts-count x-amz-server-side-encryption x-amz-storage-class x-amz-version-id \
     x-amz-bucket-object-lock-enabled x-amz-expected-bucket-owner x-amz-if-match- x-amz-mfa x-amz-mp-object-size \
-    x-amz-object-lock- x-amz-object-ownership x-amz-source-expected-bucket-owner \
+    x-amz-object-lock- x-amz-object-ownership x-amz-sdk-checksum-algorithm x-amz-source-expected-bucket-owner \
     x-amz-transition-default-minimum-object-size x-amz-write-offset-bytes";
 
 pub(super) struct S3Proxy {
@@ -283,7 +283,7 @@ async fn intercept_setting(
         )
     };
     // Google and Azure have other settings than S3.
-    if !context.options().store.uri.starts_with("s3://") && setting.parameter != "versioning" {
+    if is_outside_s3(&context.options().store.uri) && setting.parameter != "versioning" {
         return Err(refusal());
     }
 
@@ -298,11 +298,14 @@ async fn intercept_setting(
         }
         _ if method == Method::GET => Ok(None),
         ServerChange::Forwarded => Ok(None),
-        ServerChange::ForwardedIfRestricting(restricts) => {
-            if method != Method::PUT || !restricts(body) {
-                let authorization = context.authorization()?;
-                authorization.authorize(AccessRequest::Administer).await.map_err(to_s3_error)?;
-            }
+        ServerChange::ForwardedIfProtecting(protects)
+            if method == Method::PUT && protects(body) =>
+        {
+            Ok(None)
+        }
+        ServerChange::ForwardedIfProtecting(_) | ServerChange::ForwardedForAdministrators => {
+            let authorization = context.authorization()?;
+            authorization.authorize(AccessRequest::Administer).await.map_err(to_s3_error)?;
             Ok(None)
         }
         ServerChange::Refused => Err(refusal()),
@@ -311,9 +314,7 @@ async fn intercept_setting(
 
 /// Sets the tags of a new bucket, because many servers ignore those in `CreateBucket`.
 async fn put_bucket_tags(relay: &S3Relay, tagging: Vec<u8>) -> S3Result<()> {
-    let mut md5 = Md5::new();
-    md5.update(&tagging);
-    let digest = HeaderValue::try_from(BASE64_STANDARD.encode(md5.finalize()));
+    let digest = HeaderValue::try_from(checksums::content_md5(&tagging));
     let mut headers = HeaderMap::new();
     headers.insert("content-md5", digest.map_err(|_| s3_error!(InternalError))?);
 
@@ -444,6 +445,11 @@ impl S3Route for S3Proxy {
 
         let relay = self.relay(bucket)?;
         let headers = upstream_headers(&request)?;
+        // The adapter for Google and Azure cannot pass checksums on.
+        if is_outside_s3(&self.store_config.uri) && request.method == Method::PUT {
+            checksums::verify_body(&headers, &body)?;
+        }
+
         let method = request.method.clone();
         let (status, headers, content) = relay
             .send(method, &path_and_query, headers, body.into())

@@ -4,6 +4,7 @@
 //! The last two are first copied to the headers, where the check and the handlers read them.
 
 use api::config::EncryptionSection;
+use api::spec::buckets::is_outside_s3;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Uri, header};
 use s3s::dto::{PutObjectInput, TimestampFormat};
 use s3s::{S3Result, s3_error};
@@ -109,12 +110,24 @@ pub(super) fn check(
 ) -> S3Result<()> {
     reject_unsupported_subresource(request)?;
 
+    let has_delete_condition =
+        || request.headers.keys().any(|name| name.as_str().starts_with("x-amz-if-match-"));
+    if is_outside_s3(&options.store.uri) && has_delete_condition() {
+        return Err(s3_error!(
+            NotImplemented,
+            "a store on Google Cloud or Azure cannot check conditions on deletions: remove them"
+        ));
+    }
+
     let mut unapplied_members = Map::new();
     for (member, header_name) in MEMBER_HEADERS {
         let Some(value) = member_value(request.headers, header_name) else { continue };
 
         let is_applied = match &options.buckets {
             BucketBackend::Folder(_) => check_on_folder(options, header_name, &value)?,
+            BucketBackend::Server(store) if is_outside_s3(&store.uri) => {
+                check_on_google_or_azure(header_name, &value)?
+            }
             // The server does not know the cluster's account id, so it cannot check this owner.
             BucketBackend::Server(_) if is_cluster_owner(header_name, &value) => {
                 match header_name == OWNER_HEADERS[0] {
@@ -145,8 +158,30 @@ fn is_cluster_owner(header_name: &str, value: &Value) -> bool {
 /// Returns whether local buckets apply a member. Fails if it names another owner.
 fn check_on_folder(options: &ApiOptions, header_name: &str, value: &Value) -> S3Result<bool> {
     match header_name {
-        ENCRYPTION_HEADER => Ok(is_encrypted_at_rest(options)),
+        ENCRYPTION_HEADER => Ok(is_encrypted_at_rest(options) && asks_for_plain_encryption(value)),
         TAGGING_HEADER => Ok(true),
+        _ => check_owner(header_name, value),
+    }
+}
+
+/// Like [`check_on_folder`], for the adapter that serves a Google or Azure store as a bucket.
+fn check_on_google_or_azure(header_name: &str, value: &Value) -> S3Result<bool> {
+    match header_name {
+        // Both services encrypt every object.
+        ENCRYPTION_HEADER => Ok(asks_for_plain_encryption(value)),
+        _ => check_owner(header_name, value),
+    }
+}
+
+/// Returns whether any encryption at rest satisfies `ServerSideEncryption`. The SageMaker SDK sends
+/// `aws:kms` by default, which leaves the key to the service. `SSEKMSKeyId` is checked separately.
+fn asks_for_plain_encryption(value: &Value) -> bool {
+    value == "AES256" || value == "aws:kms"
+}
+
+/// Returns whether the member names the bucket's owner. Fails if it names another account.
+fn check_owner(header_name: &str, value: &Value) -> S3Result<bool> {
+    match header_name {
         _ if is_cluster_owner(header_name, value) => Ok(true),
         _ if OWNER_HEADERS.contains(&header_name) => Err(s3_error!(
             AccessDenied,

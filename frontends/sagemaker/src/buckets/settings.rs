@@ -43,9 +43,10 @@ enum Unset {
 #[derive(Clone, Copy)]
 pub(super) enum ServerChange {
     Forwarded,
-    /// Only an administrator's change is forwarded, unless this function finds that the new value
-    /// can only restrict access.
-    ForwardedIfRestricting(fn(&[u8]) -> bool),
+    /// A change could lift a protection that the server's owner has set.
+    ForwardedForAdministrators,
+    /// As above, but members may put a value for which this function finds that it only protects.
+    ForwardedIfProtecting(fn(&[u8]) -> bool),
     /// The cluster stores the value as for a local bucket. On the server it would grant access.
     Stored,
     Refused,
@@ -68,7 +69,7 @@ const OWNERSHIP: Setting = Setting {
     ],
     when_unset: Unset::Error("OwnershipControlsNotFoundError"),
     review: review::ownership,
-    on_server: ServerChange::ForwardedIfRestricting(review::disables_acls),
+    on_server: ServerChange::ForwardedIfProtecting(review::disables_acls),
 };
 
 const ENCRYPTION: Setting = Setting {
@@ -76,7 +77,7 @@ const ENCRYPTION: Setting = Setting {
     operations: ["GetBucketEncryption", "PutBucketEncryption", "DeleteBucketEncryption"],
     when_unset: Unset::Error("ServerSideEncryptionConfigurationNotFoundError"),
     review: review::encryption,
-    on_server: ServerChange::Forwarded,
+    on_server: ServerChange::ForwardedForAdministrators,
 };
 
 /// What an encrypted store reports for a bucket without an encryption setting.
@@ -99,7 +100,7 @@ static SETTINGS: [Setting; 17] = [
         operations: ["GetPublicAccessBlock", "PutPublicAccessBlock", "DeletePublicAccessBlock"],
         when_unset: Unset::Error("NoSuchPublicAccessBlockConfiguration"),
         review: review::public_access_block,
-        on_server: ServerChange::ForwardedIfRestricting(review::blocks_all_public_access),
+        on_server: ServerChange::ForwardedIfProtecting(review::blocks_all_public_access),
     },
     Setting {
         parameter: "policy",
@@ -127,7 +128,7 @@ static SETTINGS: [Setting; 17] = [
         operations: ["GetBucketVersioning", "PutBucketVersioning", ""],
         when_unset: Unset::Document("<VersioningConfiguration/>"),
         review: review::versioning,
-        on_server: ServerChange::Forwarded,
+        on_server: ServerChange::ForwardedIfProtecting(review::enables_versioning),
     },
     Setting {
         parameter: "lifecycle",
@@ -138,7 +139,7 @@ static SETTINGS: [Setting; 17] = [
         ],
         when_unset: Unset::Error("NoSuchLifecycleConfiguration"),
         review: review::lifecycle,
-        on_server: ServerChange::Forwarded,
+        on_server: ServerChange::ForwardedForAdministrators,
     },
     Setting {
         parameter: "object-lock",

@@ -65,7 +65,7 @@ pub(super) async fn handle_operation(call: &IamCall<'_>) -> Result<String> {
             Ok(String::new())
         }
         "DeletePolicy" => {
-            call.forgive_denial(call.api.client.delete(IamPolicy::NAME, &record.id).await)?;
+            call.forgive_rejection(call.api.client.delete(IamPolicy::NAME, &record.id).await)?;
             Ok(String::new())
         }
         _ => {

@@ -118,7 +118,7 @@ async fn delete(call: &IamCall<'_>, name: &str) -> Result<()> {
 
     let tag_keys = Vec::from_iter(record.tags.into_keys());
     if !tag_keys.is_empty() {
-        call.forgive_denial(
+        call.forgive_rejection(
             call.api.client.tag(IamRole::NAME, &record.id, Tags::new(), tag_keys).await,
         )?;
     }

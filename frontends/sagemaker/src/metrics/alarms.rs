@@ -312,7 +312,10 @@ fn describe_alarm(caller: &ApiCaller, alarm: &AlarmRecord) -> Value {
             ("TreatMissingData", enum_name(&MISSING_DATA_TREATMENTS, &rule.missing)),
             (
                 "EvaluateLowSampleCountPercentile",
-                json!(rule.ignores_few_samples.then_some("ignore")),
+                match is_percentile || rule.ignores_few_samples {
+                    true => enum_name(&LOW_SAMPLE_COUNT_OPTIONS, &rule.ignores_few_samples),
+                    false => Value::Null,
+                },
             ),
         ]);
     }

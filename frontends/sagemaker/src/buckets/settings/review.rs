@@ -226,6 +226,13 @@ pub(super) fn versioning(request: &Review<'_>) -> S3Result<Vec<u8>> {
     keep_if(request, is_off, reason)
 }
 
+pub(super) fn enables_versioning(body: &[u8]) -> bool {
+    parse(body).is_ok_and(|versioning: VersioningConfiguration| {
+        versioning.status.is_some_and(|it| it.as_str() == BucketVersioningStatus::ENABLED)
+            && versioning.mfa_delete.is_none()
+    })
+}
+
 /// Rules about noncurrent versions and delete markers are true, because there are none.
 pub(super) fn lifecycle(request: &Review<'_>) -> S3Result<Vec<u8>> {
     let has_no_effect = |rule: &LifecycleRule| {
