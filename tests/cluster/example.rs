@@ -46,6 +46,9 @@ fn an_example_folder_does_not_shadow_its_model_or_endpoint() {
     run_cli("deploy digits");
     assert!(model_prediction["label"].is_string(), "{model_prediction}");
     assert_eq!(predict()["label"], model_prediction["label"]);
+
+    let stderr = run_cli("recommend digits --detach").stderr;
+    assert!(stderr.contains("a black image of 8 x 8 pixels"), "{stderr}");
     running_cluster.stop();
 }
 

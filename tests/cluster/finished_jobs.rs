@@ -101,8 +101,8 @@ fn a_job_file_can_describe_a_command() {
     );
 
     fs::write(&file, format!("name = \"on-top\"\n{job_toml}")).expect("written");
-    let output = submit(&["--json"]).expect_code(0);
-    assert!(output.stdout.contains(r#""name":"on-top""#), "{output:?}");
+    submit(&[]).expect_code(0);
+    run(&mut build_cli_command(&dir, &["job", "on-top"])).expect_code(0);
 
     let rejection = submit(&["--set", "run.name=inside"]).expect_code(2);
     assert!(rejection.stderr.contains(r#"but "inside" in [run]: remove one"#), "{rejection:?}");

@@ -164,7 +164,7 @@ async fn fill_run_page(
             tr id={ "step-" (name) } {
                 th scope="row" { @match step_link(status) { Some(link) => a href=(link) { (name) }, None => (name) } }
                 td { span class={ "state " (state_css_class(status.state)) } { (status.state) }
-                    @if !status.warnings.is_empty() { " " span.state.warning { (api::format_count(status.warnings.len(), "warning")) } }
+                    @if !status.warnings.is_empty() { br; span.state.warning { (api::format_count(status.warnings.len(), "warning")) } }
                 }
                 td { (format_step_duration(status).unwrap_or_default()) @if status.attempts > 1 { ", " (status.attempts) " attempts" } }
                 td.prose {

@@ -40,7 +40,7 @@ fn pages_show_failed_checks_step_warnings_and_rule_findings() {
     fs::write(folder.join("code/pipeline.toml"), PIPELINE).expect("written");
     fs::write(folder.join("code/train.sh"), TRAIN_SCRIPT).expect("written");
     let output = run_cli(folder, &["--json", "pipeline", "run", "pipeline.toml"]).expect_code(0);
-    let run_id = output.last_json()["id"].as_str().expect("an id").to_owned();
+    let run_id = output.last_json()["run"].as_str().expect("an id").to_owned();
 
     let run_path = format!("/records/pipeline-run/{run_id}");
     assert_shows(&run_path, "<code>train</code></a>: the table has &lt;b&gt;3 rows");
