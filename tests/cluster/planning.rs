@@ -107,17 +107,15 @@ fn an_ignored_sharded_setting_is_accepted_with_a_warning() {
 #[test]
 fn settings_that_others_make_ineffective_get_a_warning() {
     let warnings = |overrides: &[&str]| {
-        let output = run_with_job(&new_scratch_dir(), &["plan"], overrides);
-        let lines = output.stderr.lines().filter(|line| line.contains("has no effect"));
+        let output = run_with_job(&new_scratch_dir(), &["submit", "--local"], overrides);
+        let lines = output.stderr.lines().filter(|line| line.starts_with("warning: `"));
         lines.filter_map(|line| line.split('`').nth(1)).collect::<Vec<_>>().join(" ")
     };
 
-    assert_eq!(warnings(&[]), "");
-    assert_eq!(warnings(&["hyperparameters.momentum=0.5"]), "momentum");
-    assert_eq!(warnings(&["hyperparameters.momentum=0.5", "hyperparameters.optimizer=sgd"]), "");
-    assert_eq!(warnings(&["evaluate.every_steps=1"]), "evaluate.every_steps");
-    assert_eq!(warnings(&["stop.max_skips=77"]), "stop.max_skips");
-    assert_eq!(warnings(&["stop.max_skips=77", "stop.divergence=skip"]), "");
+    let settings = ["hyperparameters.momentum=0.5", "stop.max_skips=77"];
+    assert_eq!(warnings(&settings), "stop.max_skips momentum");
+    let conditions = ["hyperparameters.optimizer=sgd", "stop.divergence=skip"];
+    assert_eq!(warnings(&[settings, conditions].concat()), "");
 }
 
 #[test]
@@ -142,7 +140,8 @@ fn the_records_of_files_keep_their_ignored_settings() {
         [("rates", "learning_rate=0.1,0.2", "momentum"), ("kinds", "optimizer=sgd,adamw", "")]
     {
         let options = ["tune", "--name", name, "--minimize", "train:loss", "--param", range];
-        run_with_job(folder, &options, &momentum);
+        let warnings = run_with_job(folder, &options, &momentum).stderr;
+        assert_eq!(warnings.contains("warning: `momentum`"), !expected.is_empty(), "{warnings}");
         assert_eq!(reported("tuning", name), expected);
     }
 

@@ -107,7 +107,7 @@ pub fn read_config(path: &Path) -> Result<ClusterConfig> {
         api::offline::go_offline();
     }
     for setting in config.ignored_settings() {
-        crate::retired::warn_once(format!("{}: {setting}", path.display()));
+        crate::retired::warn_once(&setting.name, &format!("{}: {setting}", path.display()));
     }
     Ok(config)
 }

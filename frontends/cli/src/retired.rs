@@ -1,5 +1,5 @@
 //! Warns about retired flags and settings, which earlier releases used but which no longer have an
-//! effect.
+//! effect, and about other settings without effect.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -11,15 +11,21 @@ use api::retired::{RetiredSetting, SETTINGS};
 
 /// Warns about a retired flag or setting.
 pub fn warn(name: &str, reason: &str) {
-    warn_once(format!("`{name}` no longer has an effect: {reason}; you can remove it"));
+    warn_once(name, &format!("`{name}` no longer has an effect: {reason}; you can remove it"));
 }
 
-/// Prints a warning only once, even if the file that it is about is read several times.
-pub fn warn_once(message: String) {
-    static PRINTED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
-    let line = format!("warning: {}", crate::output::sanitize(&message));
-    if PRINTED.lock().unwrap_or_else(PoisonError::into_inner).insert(message) {
-        eprintln!("{line}");
+/// Warns about those of the settings that have not had a warning yet.
+pub fn warn_about_ignored(settings: &[IgnoredSetting]) {
+    for setting in settings {
+        warn_once(&setting.name, &setting.to_string());
+    }
+}
+
+/// Warns about each setting only once, even if its file is read several times.
+pub fn warn_once(name: &str, message: &str) {
+    static WARNED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
+    if WARNED.lock().unwrap_or_else(PoisonError::into_inner).insert(name.to_owned()) {
+        eprintln!("warning: {}", crate::output::sanitize(message));
     }
 }
 

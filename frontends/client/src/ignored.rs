@@ -7,6 +7,7 @@ use api::ignored::IgnoredSettingsChange;
 use api::protocol::command::Command;
 
 use crate::client::ClusterClient;
+use crate::error::ClientError;
 
 /// The ignored settings of one request.
 pub(crate) struct IgnoredSettingsReport {
@@ -40,6 +41,19 @@ impl IgnoredSettingsReport {
         }
         Some(command)
     }
+}
+
+/// Returns `command` without its ignored settings, if `error` comes from a leader of an earlier
+/// release that does not know them. A request must not fail during an upgrade because of a report.
+pub(crate) fn for_earlier_leader(command: &Command, error: &ClientError) -> Option<Command> {
+    let Command::Apply(apply) = command else { return None };
+    if !error.to_string().contains("unknown field `ignored_settings`") {
+        return None;
+    }
+
+    let mut apply = apply.clone();
+    apply.ignored_settings = IgnoredSettingsChange::default();
+    Some(Command::Apply(apply))
 }
 
 impl ClusterClient {

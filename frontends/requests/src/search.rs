@@ -1,7 +1,7 @@
 //! Builds hyperparameter searches for algorithms that have a schema.
 
 use api::document::unknown_name_message;
-use api::ignored::IgnoredSettingsChange;
+use api::ignored::{IgnoredSetting, IgnoredSettingsChange};
 use api::protocol::command::ApplyRequest;
 use api::schema::{AlgorithmSchema, Engine, MetricDirection};
 use api::space::SearchSpace;
@@ -49,14 +49,18 @@ pub fn set_trial_template(
     Ok(())
 }
 
-/// Builds the request that creates a search, which reports the ignored settings of its trials.
-pub fn apply_request(name: api::Name, spec: &TuningSpec) -> ApplyRequest {
+/// Returns the settings that have no effect on any trial of a definition.
+pub fn ignored_settings(spec: &TuningSpec) -> Vec<IgnoredSetting> {
     let origins = spec.definitions.iter().filter_map(|definition| match &definition.template {
         TrialTemplate::Workload(template) => template.origin(),
         TrialTemplate::Request(_) => None,
     });
-    let add = origins.flat_map(|origin| origin.ignored_settings.clone()).collect();
+    origins.flat_map(|origin| origin.ignored_settings.clone()).collect()
+}
 
+/// Builds the request that creates a search, which reports the ignored settings of its trials.
+pub fn apply_request(name: api::Name, spec: &TuningSpec) -> ApplyRequest {
+    let add = ignored_settings(spec);
     ApplyRequest {
         ignored_settings: IgnoredSettingsChange { add, ..Default::default() },
         ..ApplyRequest::new(tuning::Tuning::NAME, name, serde_json::json!(spec))

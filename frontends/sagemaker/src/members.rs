@@ -55,7 +55,7 @@ pub(crate) fn review(
         return check(&api.options, service, operation, request).map(|_| api.clone());
     };
 
-    let settings = enforce(&api.options, table::classify(service, operation, request))?;
+    let settings = enforce(&api.options, classify(api, service, operation, request))?;
     Ok(attach(api, entry, build_change(entry, operation, request, settings)))
 }
 
@@ -91,14 +91,14 @@ pub(crate) fn attach_to_child(child: &mut ChildSpec, settings: Vec<IgnoredSettin
 }
 
 async fn find_ignored_settings(call: OperationCall<'_>) -> Result<Vec<IgnoredSetting>> {
-    let mut findings = classify_sagemaker_request(call.api, call.operation, call.request);
+    let mut findings = classify(call.api, SAGEMAKER, call.operation, call.request);
     findings.reported.extend(related::ignored_settings(call).await?);
     enforce(&call.api.options, findings)
 }
 
 /// Classifies a request's own members, also those that have an effect only in other contexts.
-fn classify_sagemaker_request(api: &ApiContext, operation: &str, request: &Value) -> Findings {
-    let mut findings = table::classify(SAGEMAKER, operation, request);
+fn classify(api: &ApiContext, service: &str, operation: &str, request: &Value) -> Findings {
+    let mut findings = table::classify(service, operation, request);
     findings.reported.extend(context::ignored_settings(api, operation, request));
     findings
 }

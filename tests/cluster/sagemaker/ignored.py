@@ -6,10 +6,24 @@ Arguments: the `cluster` binary and the cluster folder.
 import json
 import subprocess
 import sys
+import time
 from typing import Any
 
 import boto3
-from support import ROLE, SKLEARN, cluster, end, instances, pack, put, sagemaker, same, start, until
+from support import (
+    ROLE,
+    SKLEARN,
+    cluster,
+    end,
+    instances,
+    pack,
+    put,
+    refused,
+    sagemaker,
+    same,
+    start,
+    until,
+)
 
 VPC = {"Subnets": ["subnet-1"], "SecurityGroupIds": ["sg-1"]}
 KEYED_OUTPUT = {"S3OutputPath": "s3://mine/out", "KmsKeyId": "alias/mine"}
@@ -44,6 +58,10 @@ def find_child(parent: str) -> str:
     """Waits for a command whose id contains `parent`."""
     ids = until(lambda: [it["id"] for it in cluster("get", "command") if parent in it["id"]])
     return str(ids[0])
+
+
+def pages(client: Any, operation: str, size: int, **request: Any) -> Any:
+    return client.get_paginator(operation).paginate(PaginationConfig={"PageSize": size}, **request)
 
 
 def check_jobs_and_reruns() -> None:
@@ -198,8 +216,10 @@ def check_pipelines() -> None:
 
 
 def check_other_services() -> None:
-    repository = {"repositoryName": "images", "encryptionConfiguration": {"encryptionType": "KMS"}}
-    boto3.client("ecr").create_repository(**repository)
+    boto3.client("ecr").create_repository(
+        repositoryName="images", encryptionConfiguration={"encryptionType": "AES256"}
+    )
+    expect("image", "images", "encryptionConfiguration.encryptionType")
 
     functions = boto3.client("lambda")
     for name in ("first", "second"):
@@ -215,8 +235,26 @@ def check_other_services() -> None:
     functions.update_function_configuration(FunctionName="first", KMSKeyArn="")
     expect("function", "first")
 
-    pages = functions.get_paginator("list_functions").paginate(PaginationConfig={"PageSize": 1})
-    same([len(page["Functions"]) for page in pages], [1, 1])
+    same([len(page["Functions"]) for page in pages(functions, "list_functions", 1)], [1, 1])
+    update = functions.update_function_configuration
+    refused("PreconditionFailed", update, FunctionName="first", Timeout=5, RevisionId="old")
+
+
+def check_metric_lists() -> None:
+    cloudwatch = boto3.client("cloudwatch")
+    now = time.time()
+    ages = [("fresh", 100), ("fresh", 200), ("fresh", 300), ("stale", 20_000)]
+    points = [{"MetricName": name, "Value": age, "Timestamp": now - age} for name, age in ages]
+    cloudwatch.put_metric_data(Namespace="mine", MetricData=points)
+
+    until(lambda: len(cloudwatch.list_metrics(Namespace="mine")["Metrics"]) == 2)
+    active_metrics = cloudwatch.list_metrics(Namespace="mine", RecentlyActive="PT3H")["Metrics"]
+    same([metric["MetricName"] for metric in active_metrics], ["fresh"])
+
+    query = {"Id": "a", "MetricStat": {"Metric": active_metrics[0], "Period": 60, "Stat": "Sum"}}
+    request = {"MetricDataQueries": [query], "StartTime": now - 600, "EndTime": now}
+    data_pages = pages(cloudwatch, "get_metric_data", 2, **request)
+    same([page["MetricDataResults"][0]["Values"] for page in data_pages], [[100, 200], [300]])
 
 
 check_jobs_and_reruns()
@@ -226,3 +264,4 @@ check_monitors()
 check_tuning_jobs()
 check_pipelines()
 check_other_services()
+check_metric_lists()

@@ -32,6 +32,16 @@ refused(
     RoleArn=ROLE,
 )
 
+# A catalogue model cannot be isolated, because it downloads its weights.
+archive = "s3://jumpstart-cache-prod-us-east-1/built-in/hub/text-generation/a/b/model.tar.gz"
+refused(
+    "`EnableNetworkIsolation`",
+    sagemaker.create_model,
+    ModelName="hub",
+    PrimaryContainer={"Image": SKLEARN, "ModelDataUrl": archive},
+    EnableNetworkIsolation=True,
+)
+
 # The other services answer in their own protocols.
 refused(
     "`DataProtectionPolicy`", boto3.client("sns").create_topic, Name="t", DataProtectionPolicy="{}"

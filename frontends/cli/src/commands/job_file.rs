@@ -46,6 +46,7 @@ pub async fn read_job(global: &GlobalArgs, file: &JobFileArgs) -> Result<JobSpec
     }
 
     let mut spec = finalize_job(global, resolve_job(global, file).await?).await?;
+    crate::retired::warn_about_ignored(&spec.origin.ignored_settings);
     spec.origin.git = store::git_state(&Path::new(".").join(folder_of(file))).await;
     Ok(spec)
 }
@@ -60,11 +61,9 @@ pub(super) async fn finalize_job(global: &GlobalArgs, mut spec: JobSpec) -> Resu
         true => Box::pin(plan::hosts::find_resources(global)).await,
         false => Vec::new(),
     };
-    let known_settings = spec.origin.ignored_settings.clone();
     for note in job::plan_and_validate(&mut spec, &hosts)? {
         eprintln!("note: {}", output::sanitize(&note));
     }
-    warn_about_new_settings(&known_settings, &spec);
 
     for (name, channel) in &spec.channels {
         let Some(path) = channel.uri.strip_prefix("file://").map(Path::new) else { continue };
@@ -99,16 +98,9 @@ pub async fn resolve_job(global: &GlobalArgs, file: &JobFileArgs) -> Result<JobS
 /// Applies `--set` to a job that is being resumed, and warns about a value that has no effect.
 pub(super) fn apply_resume_overrides(old_spec: &JobSpec, overrides: &[String]) -> Result<JobSpec> {
     let mut spec = job::apply_resume_overrides(old_spec, overrides)?;
-    warn_about_new_settings(&old_spec.origin.ignored_settings, &spec);
     warn_if_sharded_is_ignored(&mut spec, None, overrides);
+    crate::retired::warn_about_ignored(&spec.origin.ignored_settings);
     Ok(spec)
-}
-
-/// Warns about the job's ignored settings, except for those that the user already knows about.
-fn warn_about_new_settings(known: &[IgnoredSetting], spec: &JobSpec) {
-    for setting in spec.origin.ignored_settings.iter().filter(|it| !known.contains(it)) {
-        crate::retired::warn_once(setting.to_string());
-    }
 }
 
 /// Warns if the user wrote `output.sharded = false`, but another setting selects shards.
@@ -121,7 +113,8 @@ fn warn_if_sharded_is_ignored(spec: &mut JobSpec, file: Option<&Path>, overrides
     let settings = crate::retired::explicit_settings(file, overrides);
     if settings.get("output").is_some_and(|section| section.get("sharded").is_some()) {
         let reason = "a single file needs output.dtype = \"f32\" and no output.shard_size";
-        eprintln!("warning: output.sharded = false has no effect on `{}`: {reason}", spec.name);
+        let message = format!("output.sharded = false has no effect on `{}`: {reason}", spec.name);
+        crate::retired::warn_once("output.sharded", &message);
         spec.origin.ignored_settings.push(IgnoredSetting::new("output.sharded", reason));
     }
 }

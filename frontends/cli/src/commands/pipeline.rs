@@ -250,12 +250,8 @@ async fn save_pipeline(
     let (access, store, client) = ClusterAccess::find_and_connect(global).await?;
     let spec = validated.upload(global, &access, &store, &client).await?;
     let request = ApplyRequest::new(KIND_PIPELINE, validated.name.clone(), json!(spec));
-
-    // Send the list only if it changes, because coordinators of earlier releases reject it.
     let add = validated.ignored_settings.clone();
-    let previous = client.record::<Pipeline>(validated.name.as_str()).await.ok();
-    let clear = previous.is_some_and(|pipeline| !pipeline.ignored_settings.is_empty());
-    let ignored_settings = IgnoredSettingsChange { clear, add, remove: Vec::new() };
+    let ignored_settings = IgnoredSettingsChange { clear: true, add, remove: Vec::new() };
     Ok(client.apply_request::<Pipeline>(ApplyRequest { ignored_settings, ..request }).await?)
 }
 

@@ -241,10 +241,11 @@ mod tests {
         let hyperparameters =
             json!({ "num_classes": "2", "learning_rate": "2", "mine": "x", "top_k": "2" });
 
-        let notes = translate(&json!({ "HyperParameters": hyperparameters }), &mut spec).ok();
-        let notes = notes.expect("accepted").join("; ");
-        assert!(notes.contains("here: mine, top_k; "), "{notes}");
-        assert!(notes.contains("not used: test, validation_lst"), "{notes}");
+        assert!(translate(&json!({ "HyperParameters": hyperparameters }), &mut spec).is_ok());
+        let reported = Vec::from_iter(spec.origin.ignored_settings.iter().map(|it| &it.name));
+        let expected =
+            ["mine", "top_k", "InputDataConfig[test]", "InputDataConfig[validation_lst]"];
+        assert_eq!(reported, expected);
         assert_eq!(Vec::from_iter(spec.channels.keys()), ["train", "train_lst"]);
         assert_eq!(spec.hyperparameters["learning_rate"], HyperparameterValue::Float(2.0));
     }

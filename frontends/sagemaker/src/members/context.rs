@@ -1,14 +1,17 @@
-//! Finds the members of SageMaker's requests that are applied in general, but have no effect in
-//! combination with the request's other members.
+//! Finds the members that are applied in general, but have no effect in combination with the
+//! request's other members or the cluster's settings.
 
+use api::config::EncryptionSection;
 use api::ignored::IgnoredSetting;
 use api::schema::{AlgorithmSchema, Engine};
+use api::spec::buckets::is_object_uri;
+use coordinator_core::permissions::is_built_in;
 use serde_json::Value;
 
 use super::table::{is_effective, printable_name};
 use crate::context::ApiContext;
 use crate::values::{array_items, get_str};
-use crate::{built_in, images, training};
+use crate::{built_in, images, jumpstart, training};
 
 /// Returns the settings of a request that its context makes ineffective.
 pub(super) fn ignored_settings(
@@ -19,8 +22,10 @@ pub(super) fn ignored_settings(
     match operation {
         "CreateTrainingJob" => of_training_job(api, request),
         "CreateHyperParameterTuningJob" => of_tuning_job(api, request),
+        "CreateModel" => Vec::from_iter(lifted_isolation(request, serves_hub_model(request))),
         "CreateEndpointConfig" => of_endpoint_config(request),
         "CreateAutoMLJobV2" => of_automl_job(request),
+        "CreateRepository" => of_repository(api, request),
         _ => Vec::new(),
     }
 }
@@ -31,8 +36,44 @@ fn if_set(request: &Value, path: &str, reason: &str) -> Option<IgnoredSetting> {
     is_effective(value).then(|| IgnoredSetting::new(path, reason))
 }
 
+/// Reports that a catalogue model keeps its network; see `kinds/model/isolation.rs` in the core.
+fn lifted_isolation(request: &Value, is_from_hub: bool) -> Option<IgnoredSetting> {
+    let reason = "a catalogue model needs the network for its weights, and runs none of your code";
+    (is_from_hub && request["EnableNetworkIsolation"] == true)
+        .then(|| IgnoredSetting::protection("EnableNetworkIsolation", reason))
+}
+
+fn is_hub_archive(uri: &Value) -> bool {
+    uri.as_str().and_then(jumpstart::parse_model_uri).is_some()
+}
+
+fn trains_hub_model(request: &Value) -> bool {
+    let code_uri = get_str(&request["HyperParameters"], "sagemaker_submit_directory");
+    let has_own_code =
+        built_in::has_entry_point(request) && !is_built_in(code_uri.trim_matches('"'));
+    let channels = array_items(&request["InputDataConfig"]);
+    !has_own_code
+        && channels.iter().any(|it| is_hub_archive(&it["DataSource"]["S3DataSource"]["S3Uri"]))
+}
+
+fn serves_hub_model(request: &Value) -> bool {
+    let container = match array_items(&request["Containers"]) {
+        [] => &request["PrimaryContainer"],
+        [container] => container,
+        _ => return false,
+    };
+
+    let environment = &container["Environment"];
+    let has_own_code = is_object_uri(get_str(environment, "SAGEMAKER_SUBMIT_DIRECTORY"))
+        || environment["HF_TRUST_REMOTE_CODE"].is_string();
+    let uris = [&container["ModelDataUrl"], &container["ModelDataSource"]["S3DataSource"]["S3Uri"]];
+    !has_own_code && uris.into_iter().any(is_hub_archive)
+}
+
 fn of_training_job(api: &ApiContext, request: &Value) -> Vec<IgnoredSetting> {
     let mut settings = training::rules::ignored_settings(request);
+    settings.extend(lifted_isolation(request, trains_hub_model(request)));
+
     let hyperparameters = &request["HyperParameters"];
     let image = get_str(&request["AlgorithmSpecification"], "TrainingImage");
 
@@ -124,4 +165,12 @@ fn of_automl_job(request: &Value) -> Vec<IgnoredSetting> {
         request["AutoMLProblemTypeConfig"]["TimeSeriesForecastingJobConfig"].is_object();
     let reason = "a forecast is tested on the last time steps of each series";
     Vec::from_iter(if_set(request, "DataSplitConfig", reason).filter(|_| is_forecast))
+}
+
+fn of_repository(api: &ApiContext, request: &Value) -> Vec<IgnoredSetting> {
+    let is_unmet = request["encryptionConfiguration"]["encryptionType"] == "AES256"
+        && api.options.store.encryption == EncryptionSection::default();
+    let reason = "the store has no encryption key; see [store.encryption] in cluster.toml";
+    let setting = IgnoredSetting::protection("encryptionConfiguration.encryptionType", reason);
+    Vec::from_iter(is_unmet.then_some(setting))
 }

@@ -10,7 +10,7 @@ use coordinator_core::kinds::pipeline::{PipelineStep, StepAction};
 use serde_json::Value;
 
 use super::table::printable_name;
-use super::{classify_sagemaker_request, without_internal_fields};
+use super::{SAGEMAKER, classify, without_internal_fields};
 use crate::context::OperationCall;
 use crate::error::Result;
 use crate::values::{get_str, to_record_name};
@@ -73,7 +73,7 @@ fn of_request(
     operation: &str,
     request: &Value,
 ) -> Vec<IgnoredSetting> {
-    let findings = classify_sagemaker_request(call.api, operation, request);
+    let findings = classify(call.api, SAGEMAKER, operation, request);
     prefixed(prefix, findings.reported)
 }
 
@@ -82,20 +82,37 @@ async fn of_endpoint_config(call: OperationCall<'_>) -> Result<Vec<IgnoredSettin
     let config = configs::find(call.api, call.caller, name).await?.spec.request;
 
     let mut settings = of_request(call, "EndpointConfig", "CreateEndpointConfig", &config);
+    let is_isolated = config["EnableNetworkIsolation"] == true;
     for variant in endpoints::rollout::all_variants(&config) {
-        settings.extend(of_model(call, instances::variant_model_name(variant)).await?);
+        let name = instances::variant_model_name(variant);
+        settings.extend(of_model_with_isolation(call, name, is_isolated).await?);
     }
     Ok(settings)
 }
 
 async fn of_model(call: OperationCall<'_>, name: Option<&str>) -> Result<Vec<IgnoredSetting>> {
+    of_model_with_isolation(call, name, false).await
+}
+
+/// `is_isolated` tells whether an endpoint's configuration asks to isolate the model.
+async fn of_model_with_isolation(
+    call: OperationCall<'_>,
+    name: Option<&str>,
+    is_isolated: bool,
+) -> Result<Vec<IgnoredSetting>> {
     let Some(name) = name else { return Ok(Vec::new()) };
     let model = models::find_model(call.api, call.caller, name).await?;
     let prefix = format!("{MODEL_PREFIX}[{}]", printable_name(name));
 
     // A version in the registry keeps only the containers of its request.
     Ok(match model.spec.source.as_ref().filter(|_| !model.spec.is_registered) {
-        Some(source) => of_request(call, &prefix, "CreateModel", &source.request),
+        Some(source) => {
+            let mut request = source.request.clone();
+            if is_isolated && request.is_object() {
+                request["EnableNetworkIsolation"] = true.into();
+            }
+            of_request(call, &prefix, "CreateModel", &request)
+        }
         None => prefixed(&prefix, model.ignored_settings),
     })
 }

@@ -442,6 +442,7 @@ async fn build_job_spec(global: &GlobalArgs, mut keys: toml::Table) -> Result<Jo
 
     job_file::apply_defaults(global, &mut job, Some(&folder)).await?;
     let job = job_file::finalize_job(global, job).await?;
+    crate::retired::warn_about_ignored(&job.origin.ignored_settings);
     data::check_local_data(&job, Some(MAX_CHECKED_BYTES))?;
     Ok(job)
 }

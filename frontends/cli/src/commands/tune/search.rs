@@ -101,6 +101,7 @@ impl SearchPlan {
             )?;
         }
         tuning::validate_spec(&spec).map_err(CliError::usage)?;
+        crate::retired::warn_about_ignored(&requests::search::ignored_settings(&spec));
 
         let explicit_name = resolve_option("name", args, &files, |it| it.run.name.clone());
         let name = match (
