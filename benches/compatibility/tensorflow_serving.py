@@ -167,6 +167,9 @@ def check_scripts(folder: Path) -> None:
     check(model, {"instances": [[5]], "signature_name": "negate"}, (400, "predict_fn"))
     check(model, {"instances": [[5]]}, (400, "predict_fn"), "tfs-model-version=9")
 
+    model = deploy(folder, "def predict_fn(data, model): return {'y': model.predict(data)}")
+    check(model, {"instances": [[5]]}, {"predictions": [{"y": [15]}]})
+
 
 def check_several_models(folder: Path) -> None:
     save_model(folder / "double/1", 2)

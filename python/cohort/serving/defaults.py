@@ -171,6 +171,11 @@ class TensorFlow(Image):
         if not isinstance(model, graphs.Graph):
             return super().encode(prediction, accept, model)
 
+        if isinstance(prediction, dict) and len(prediction) == 1:
+            # Only a script's predict_fn names a single output, and its clients expect the name.
+            [(name, column)] = prediction.items()
+            prediction = [{name: value} for value in column]
+
         outputs = prediction if isinstance(prediction, dict) else {"": prediction}
         return tfs.encode(outputs, accept, is_columnar=False)
 

@@ -89,12 +89,14 @@ def to_json(name: str, tensor: Any) -> Any:
     """Converts an output to nested lists. TensorFlow returns strings as bytes."""
 
     def convert(value: Any) -> Any:
-        if isinstance(value, list):
+        if isinstance(value, list | tuple):
             return list(map(convert, value))
         if isinstance(value, bytes) and name.endswith(BINARY_SUFFIX):
             return {"b64": base64.b64encode(value).decode()}
         return value.decode() if isinstance(value, bytes) else value
 
+    # A script's predict_fn may also return tuples or TensorFlow's own tensors.
+    tensor = tensor.numpy() if hasattr(tensor, "numpy") else tensor
     values = tensor.tolist() if hasattr(tensor, "tolist") else tensor
     try:
         return convert(values) if getattr(tensor, "dtype", "object") == "object" else values
