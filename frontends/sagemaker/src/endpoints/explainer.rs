@@ -18,11 +18,9 @@ pub(crate) async fn from_config(
         return Ok(None);
     }
 
-    let variants = super::rollout::all_variants(config);
-    if variants.iter().any(|variant| variant["ModelName"].is_null()) {
-        return Err(invalid(
-            "inference components cannot be explained: give each variant a ModelName",
-        ));
+    // Inference components have no explainer. The configuration's record reports that.
+    if config["ProductionVariants"][0]["ModelName"].is_null() {
+        return Ok(None);
     }
 
     let shap = &clarify["ShapConfig"];

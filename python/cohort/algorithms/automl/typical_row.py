@@ -11,6 +11,9 @@ from ...reading import zones
 from .serve import BASELINE_FILE
 
 SAMPLE_ROWS = 2000
+# Every client can read the baseline. A rarer text could be one person's name or note, so it is left out.
+MIN_COMMON_ROWS = 10
+MIN_COMMON_SHARE = 0.05
 ORDERED_TYPES = ("integer", "number", "date", "timestamp")
 
 
@@ -40,5 +43,5 @@ def typical_cell(cells: Sequence[str | None], column_type: str) -> str | None:
         return present[len(present) // 2]
 
     value, count = Counter(sorted(present)).most_common(1)[0]
-    # Every client can read the baseline, so it must not reveal one person's name or note.
-    return value if count > 1 else None
+    is_common = count >= max(MIN_COMMON_ROWS, MIN_COMMON_SHARE * len(cells))
+    return value if is_common else None
