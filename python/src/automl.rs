@@ -51,8 +51,8 @@ pub const METRICS: [&str; 12] = [
 ];
 /// Explains why a pipeline did not deploy a model. The placeholders are those of `pipeline.toml`.
 pub const NOT_DEPLOYED_MESSAGE: &str = "{steps.register.model} is not deployed: its test score is {steps.train.metrics.score}, and \
-    the baseline scores {steps.train.metrics.baseline}. Its gain of {steps.train.metrics.gain} is \
-    not significant, or below min_gain = {parameters.min_gain}; a run with min_gain=-1 deploys any model";
+    the baseline scores {steps.train.metrics.baseline}. The gain that its check confirms, \
+    {steps.train.metrics.checked_gain}, is below min_gain = {parameters.min_gain}; a run with min_gain=-1 deploys any model";
 const TRAIN_CHANNEL: &str = "train";
 const TEST_CHANNEL: &str = "test";
 

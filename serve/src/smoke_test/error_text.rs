@@ -1,7 +1,8 @@
 //! Extracts a model's own error from its response to the replayed request.
 //!
 //! The error goes into the endpoint's record, which more people can read than the requests. Errors
-//! often quote their input, so every word of the request's values is left out.
+//! often quote their input, so the words of the request's values are left out. So are long numbers
+//! and escape sequences, in which a value may appear in another form.
 
 use std::collections::BTreeSet;
 
@@ -10,6 +11,8 @@ use axum::http::StatusCode;
 use serde_json::Value;
 
 const MAX_ERROR_CHARS: usize = 300;
+/// Enough for a count of columns or a status code.
+const MAX_SHOWN_DIGITS: usize = 3;
 const MASK: &str = "…";
 /// These cells can stand above a number in a table without a header.
 const MISSING_VALUES: [&str; 6] = ["", "na", "n/a", "null", "none", "?"];
@@ -97,13 +100,16 @@ fn mask_request_values(message: &str, request: &[u8]) -> String {
     // The numbers in a binary request cannot be recognized, so none is shown.
     let is_binary = str::from_utf8(request).is_err();
     let is_private = |word: &str| {
-        private.contains(&word.to_lowercase()) || (is_binary && word.starts_with(char::is_numeric))
+        private.contains(&word.to_lowercase())
+            || word.chars().take_while(char::is_ascii_digit).count() > MAX_SHOWN_DIGITS
+            || (is_binary && word.starts_with(char::is_numeric))
     };
 
     let mut masked = String::new();
     for piece in message.split_inclusive(|it| !is_word_character(it)) {
         let word = piece.trim_end_matches(|it| !is_word_character(it));
-        masked += if is_private(word) { MASK } else { word };
+        let is_escape = masked.ends_with('\\') && !word.is_empty();
+        masked += if is_escape || is_private(word) { MASK } else { word };
         masked += &piece[word.len()..];
     }
     masked
@@ -125,6 +131,11 @@ mod tests {
             ("cannot\nparse 'Lee'", b"Ann Lee,41\n", ": cannot parse '…'"),
             ("bad age of Ann", b"name,age\nAnn,41\n", ": bad age of …"),
             ("bad row of Ann", b"Ann,NA\nBo,41\n", ": bad row of …"),
+            (
+                r"M\u00fcller has 1.23e+06, 2.34567",
+                "Müller,1230000".as_bytes(),
+                r": M\… has 1.23e+06, 2.…",
+            ),
             ("float32 got 0.25", b"\x93NUMPY", ": float32 got ….…"),
             ("41", json_request, ""),
             ("", json_request, ""),

@@ -77,7 +77,7 @@ fn a_model_that_its_program_marks_is_never_deployed_without_a_warning() {
 
     let warning = "model `churn:1` failed its check: it only guesses";
     assert_warns(folder, "register weak --group churn --alias best", warning);
-    assert!(run_cli(folder, "models churn").stdout.contains(warning));
+    assert_warns(folder, "models churn", warning);
     assert_warns(folder, "deploy churn@best", warning);
     assert_eq!(run_json("get endpoint churn")["status"]["warnings"], json!([warning]));
     assert_warns(
@@ -133,6 +133,12 @@ fn a_pipeline_shows_its_steps_warnings_and_marks_the_model_that_it_refuses() {
         step("deploy")["warnings"],
         json!([format!("model `churn:1` failed its check: {reason}")])
     );
+
+    // A model that has passed and is deployed stays unmarked if a stricter run refuses it.
+    fs::write(folder.join("code/train.sh"), TRAIN_SCRIPT.replace("0.6", "0.95")).expect("written");
+    run_cli(folder, "pipeline run code/pipeline.toml").expect_code(0);
+    run_cli(folder, "pipeline run checked -p least=0.99").expect_code(7);
+    assert_eq!(run_cli(folder, "--json models churn:2").last_json()["failed_check"], json!(null));
 
     run_cli(folder, "predict churn --text confidential").expect_code(0);
     fs::create_dir(folder.join("broken")).expect("a folder");

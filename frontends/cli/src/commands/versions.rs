@@ -220,7 +220,7 @@ fn print_list(
     for version in versions {
         let warning = model::to_flat_record(version).fact.failed_check_warning(&version.id);
         if let Some(warning) = warning.filter(|_| !is_copied(version)) {
-            output::print_line(&output::sanitize(&warning));
+            eprintln!("warning: {}", output::sanitize(&warning));
         }
     }
 }

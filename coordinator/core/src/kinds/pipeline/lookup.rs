@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use api::records::{DesiredState, KIND_MODEL};
-use api::spec::model::CHECKED_GAIN_METRIC;
 use api::spec::transform::KIND_TRANSFORM;
 use serde_json::{Value, json};
 
@@ -100,12 +99,7 @@ impl<'a> PipelineEngine<'a> {
             return Err(format!("its model `{model}` was deleted"));
         }
 
-        // Pipelines that are generated now read a metric that AutoML did not always report.
-        let metrics = &entry.properties["metrics"];
-        let is_automl = metrics.as_object().is_some_and(|it| {
-            it.keys().any(|name| name.starts_with("gain:")) && it.contains_key("baseline")
-        });
-        if is_automl && metrics[CHECKED_GAIN_METRIC].is_null() {
+        if super::failed_checks::lacks_checked_gain(&entry.properties) {
             return Err("an earlier release trained its model, with a weaker check".into());
         }
 

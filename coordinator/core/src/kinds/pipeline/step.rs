@@ -12,6 +12,7 @@ use api::protocol::command::Precondition;
 use api::records::{Phase, RecordRef};
 use api::spec::WorkloadSpec;
 use api::spec::buckets::{OutputFormat, OutputSpec, PublishTime, SAVED_OUTPUT};
+use api::spec::model::CHECKED_GAIN_METRIC;
 use serde_json::{Value, json};
 
 use super::cache::{
@@ -21,6 +22,7 @@ use super::callback_response::CallbackResponseKind;
 use super::definition::StepAction;
 use super::engine::{PipelineEngine, StepInstance};
 use super::expression::{FileValueRef, ResolveError, StepScope, to_plain_string, truncated_json};
+use super::failed_checks::lacks_checked_gain;
 use super::inputs::models_in;
 use super::properties::{self, CALLBACK_OUTPUTS_PROPERTY, OUTCOME_PROPERTY};
 use super::record::{CHECK_JOB_TASK, DESCRIBE_TASK, DescribeRequest, STEP_TAGS, StepState};
@@ -420,7 +422,7 @@ impl<'a> PipelineEngine<'a> {
             }
         }
 
-        let properties = match self.parse_action(instance)? {
+        let mut properties = match self.parse_action(instance)? {
             StepAction::Request { operation, .. } => {
                 let describe =
                     || DescribeRequest { operation, record: record.clone(), sender: self.sender() };
@@ -432,6 +434,10 @@ impl<'a> PipelineEngine<'a> {
             }
             _ => properties::properties_from_record(view, &key, &row),
         };
+        // During an upgrade, the step may have run on a worker of an earlier release.
+        if lacks_checked_gain(&properties) {
+            properties["metrics"][CHECKED_GAIN_METRIC] = properties["metrics"]["gain"].clone();
+        }
 
         let inputs = self.status.steps.get(&instance.name).and_then(|status| status.inputs.clone());
         if let Some(mut inputs) =

@@ -104,6 +104,12 @@ fn verdict(report: &Value) -> Option<String> {
     let outcome = if check["passed"].as_bool()? { "passed" } else { "failed" };
     let reason = check["reason"].as_str()?;
 
+    if outcome == "passed" && check["verdict"] == "tie" {
+        return Some(format!(
+            "note: the model ties with its baseline, which passes the check: {reason}"
+        ));
+    }
+
     let is_in_warning = warnings(report).iter().any(|warning| warning.contains(reason));
     (!is_in_warning).then(|| format!("the model {outcome} its check: {reason}"))
 }
