@@ -77,12 +77,16 @@ register(by_url)
 # Replaced objects are neither deployed nor registered.
 put("model.tar.gz", pack({"weights.txt": b"replaced"}, "w:gz"))
 put("manifest", b"2")
-create_model("prefix", container("plain/", S3DataType="S3Prefix", ETag=etag))
+create_model("missing", container("missing.tar.gz", ETag=etag))
 for name, message in [
     ("pinned", f"but ETag is {etag}"),
     ("with-manifest", "but ManifestEtag is"),
-    ("prefix", "A prefix has no ETag"),
+    ("missing", "there is no object"),
 ]:
     refused(message, sagemaker.create_endpoint, EndpointName=name, EndpointConfigName=name)
 refused(f"but ModelDataETag is {etag}", register, by_url)
 refused(f"but ETag is {etag}", register, container("model.tar.gz", ETag=etag))
+
+# A prefix has no ETag that could differ.
+create_model("prefix", container("plain/", S3DataType="S3Prefix", ETag=etag))
+same(deploy("prefix"), "weights.txt=raw")

@@ -402,7 +402,10 @@ pub(super) fn validate_and_resolve_spec(
 
             if replicas_spec.serving.network_isolation {
                 let version = model::find(records, &replicas_spec.model.to_string())?;
-                model::isolate_model(&version, &mut model.fact);
+                // A version that shares another's files does not say where they came from.
+                let original =
+                    version.spec.from.as_ref().and_then(|id| model::find(records, id).ok());
+                model::isolate_model(&original.unwrap_or(version), &mut model.fact);
             }
 
             image::pin_model(records, &mut model.fact);

@@ -64,12 +64,17 @@ pub(crate) async fn check_etags(buckets: &BucketBackend, request: &Value) -> Res
         for (field, section, uri) in pinned_objects {
             // `HeadObject` returns an ETag in quotes, which callers may or may not remove.
             let expected = get_str(section, field).trim_matches('"');
-            if !expected.is_empty() && !is_built_in(uri) {
+            if !expected.is_empty() && names_object(uri) && !is_built_in(uri) {
                 check_etag(buckets, field, uri, expected).await?;
             }
         }
     }
     Ok(())
+}
+
+/// Returns whether `uri` can have an ETag, which a prefix cannot.
+fn names_object(uri: &str) -> bool {
+    !uri.is_empty() && !uri.ends_with('/')
 }
 
 async fn check_etag(buckets: &BucketBackend, field: &str, uri: &str, expected: &str) -> Result<()> {
@@ -81,7 +86,7 @@ async fn check_etag(buckets: &BucketBackend, field: &str, uri: &str, expected: &
         ),
         None => format!(
             "{field} is {expected:.100}, but there is no object at `{uri}`: upload it, or remove \
-             {field}. A prefix has no ETag."
+             {field}."
         ),
     };
     Err(ApiError::validation(message))
