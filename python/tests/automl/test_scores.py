@@ -15,6 +15,7 @@ from cohort.algorithms.automl.check import Baseline, compare
 from cohort.algorithms.automl.ensemble import Batch, Ensemble, load_predictor
 from cohort.algorithms.automl.features import DenseEncoder
 from cohort.algorithms.automl.intervals import Bootstrap, Predictions, score_intervals
+from cohort.algorithms.automl.measures import describe_doubtful_tie
 
 
 def train(base, table, test=None, **settings):
@@ -111,6 +112,18 @@ def test_every_family_follows_the_heavier_rows(family):
     content, _ = families.fit(family, fold, settings)
     probabilities = load_predictor(family, content, True)(rows)[:, 0]
     assert probabilities[features[:, 0] > 0].mean() > 0.8
+
+
+def test_a_good_recall_of_the_frequent_class_passes(tmp_path):
+    table = measurements(300).eval("y = (a + b > -1) * 1", engine="python")
+    _, job_metrics = train(tmp_path, table, positive="1", metric="recall")
+    assert job_metrics["gain"] <= 0 and job_metrics["checked_gain"] > 0.5
+
+
+def test_a_tie_with_a_much_larger_error_gets_a_warning():
+    check = {"verdict": "tie", "metric": "mae", "baseline": {"name": "zero", "score": 4}}
+    assert "too short to tell" in describe_doubtful_tie(check | {"score": 5.1})
+    assert describe_doubtful_tie(check | {"score": 4.9}) is None
 
 
 def random_answers(class_count, count=300):

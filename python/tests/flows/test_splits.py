@@ -260,6 +260,16 @@ def test_a_bad_positive_class_or_weight_is_refused(run, last_weight, settings, e
         run(with_ids(random_rows(61), "w,a,b,c,y", weights.__getitem__), **settings)
 
 
+def test_a_quantity_on_a_grid_is_no_id(run):
+    rows = ((5 * index, x, 10 * index + 400 * x) for index, x in enumerate(noise(200)))
+    assert run(to_csv("dose,x,y", rows)).report["needed"] == ["dose", "x"]
+
+
+def test_a_saved_flow_warns_that_decimals_are_classes(run):
+    text = csv_with_target([1.0, 2.0, 3.0] * 20)
+    assert warning_kinds(run(text, flow="{}")) == {("y", "classes")}
+
+
 def test_a_weight_is_no_feature_and_zero_drops_the_row(run):
     text = with_ids(random_rows(90), "w,a,b,c,y", lambda index: index % 3)
     for data in (run(text, text, weight="w"), run(text, text, weight="w", flow="{}")):

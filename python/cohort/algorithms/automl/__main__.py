@@ -23,6 +23,7 @@ def exit_on_uncaught_exception(
 sys.excepthook = exit_on_uncaught_exception
 
 import json
+import math
 import os
 import tempfile
 from functools import cache, partial
@@ -38,7 +39,7 @@ from ..results import Evaluation, roc_curve
 from . import FAILED_CHECK_FILE, FLOW_FILE, REPORT_FILE, checkpoint
 from .autopilot import Autopilot
 from .forecast import prepared as forecast
-from .measures import MINIMIZED_METRICS
+from .measures import MINIMIZED_METRICS, describe_doubtful_tie
 from .prepared import PreparedData, prepare, prepare_table
 
 if TYPE_CHECKING:
@@ -104,11 +105,26 @@ def compare_with_baseline(
     }
 
 
+def confirmed_gain(report: dict[str, Any], test_gain: float) -> float:
+    """Returns `test_gain`, unless the check had to use another metric or other rows than the test score."""
+    check = report["check"]
+    if check["score"] is None:
+        return test_gain
+
+    test_score = report["test"].get(report["metric"], math.nan)
+    is_test_score = check["metric"] == report["metric"] and math.isclose(
+        check["score"], test_score, rel_tol=1e-6
+    )
+    if is_test_score:
+        return test_gain
+    return round(error_reduction(check["metric"], check["score"], check["baseline"]["score"]), 4)
+
+
 def checked_gain(report: dict[str, Any], gain: float) -> float:
     """Returns the metric that new pipelines compare with `min_gain`: the gain, as far as the check confirms it."""
     check = report["check"]
     if report["problem"] != "forecast":
-        return gain if check["passed"] else min(gain, 0.0)
+        return confirmed_gain(report, gain) if check["passed"] else min(gain, 0.0)
 
     # A forecast's `min_gain` is negative, so a failure must be lower still.
     if not check["passed"]:
@@ -158,8 +174,11 @@ def record_scores(job: Job, report: dict[str, Any]) -> None:
     metrics = collect_metrics(report)
 
     # On a large test set, even a useless gain is significant.
-    if check["passed"] and report["problem"] != "forecast" and metrics["gain"] < MIN_USEFUL_GAIN:
-        reason = f"its gain of {metrics['gain']:g} over {report['baseline']['name']} is below {MIN_USEFUL_GAIN}"
+    gain = confirmed_gain(report, metrics["gain"])
+    if check["passed"] and report["problem"] != "forecast" and gain < MIN_USEFUL_GAIN:
+        reason = (
+            f"its gain of {gain:g} over {report['baseline']['name']} is below {MIN_USEFUL_GAIN}"
+        )
         check |= {"passed": False, "verdict": "tie", "reason": reason}
 
     metrics["checked_gain"] = checked_gain(report, metrics["gain"])
@@ -184,6 +203,8 @@ def record_scores(job: Job, report: dict[str, Any]) -> None:
     if not check["passed"]:
         warn(f"the model fails the check against the baseline: {check['reason']}")
         (job.model / FAILED_CHECK_FILE).write_text(check["reason"], encoding="utf-8")
+    elif doubt := describe_doubtful_tie(check):
+        warn(doubt)
     elif check["verdict"] != "better":
         job.log(f"note: {check['reason']}")
         report["notes"].append(check["reason"])

@@ -18,7 +18,14 @@ from ...flows.table import FlowTable
 from ...reading.database import NUMERIC_TYPES, quoted, unique
 from .copies import find_copies
 from .structure import find_serial_columns
-from .target import ID_NAME_PATTERN, Target, is_id_with_gaps, is_row_id, whole_number_columns
+from .target import (
+    ID_NAME_PATTERN,
+    MAX_INFERRED_CLASSES,
+    Target,
+    is_id_with_gaps,
+    is_row_id,
+    whole_number_columns,
+)
 
 POSTCODE = re.compile(r"(?i)(.*[\W_])?(zip|plz|(zip|post|postal)[\W_]?code)")
 # In a small table, a legitimate column may predict the target well, so dropping it as a leak takes a higher score.
@@ -239,7 +246,24 @@ class FlowDrafter:
             return name not in text_columns and column_profile["distinct"] >= min_distinct
         if 2 * column_profile["distinct"] <= rows:
             return False
-        return is_row_id(self.table, name) or is_id_with_gaps(self.table, name)
+        if is_row_id(self.table, name):
+            return True
+        return is_id_with_gaps(self.table, name) and not self.may_be_grid(name)
+
+    def may_be_grid(self, name: str) -> bool:
+        """Returns whether a column of unique numbers may be a quantity on a grid, such as a dose."""
+        if self.features() == [name]:
+            return True
+        target = self.table.column(self.table.target or "")
+        if target.type not in NUMERIC_TYPES:
+            return False
+
+        # An id follows the target too if the table is sorted by class, so only a quantity counts.
+        correlation, target_values = self.table.db.one(
+            f"SELECT corr({self.table.columns[name].sql}, {target.sql}), approx_count_distinct({target.sql}) "
+            f"FROM {self.table.sql}"
+        )
+        return bool(target_values > MAX_INFERRED_CLASSES and abs(correlation) > 0.5)
 
     def drop_misleading_columns(self, target: Target, text_columns: Sequence[str]) -> None:
         table, table_profile = self.table, profile_table(self.table)

@@ -245,6 +245,7 @@ def prepare_table(
                     "the split holds out no test rows: set a fraction such as test = 0.2"
                 )
             if settings["flow"]:
+                warnings += warn_of_decimal_classes(table, target, settings)
                 warnings += [
                     it for it in profile_table(table)["warnings"] if it["kind"] != "missing"
                 ]
@@ -314,6 +315,24 @@ def prepare_table(
         data.report["sampling"] = describe_samples(data)
         data.report["notes"] += data.report["sampling"]["messages"]
     return data
+
+
+def warn_of_decimal_classes(
+    table: FlowTable, target: Target, settings: Mapping[str, Any]
+) -> list[Settings]:
+    """Warns the owners of saved pipelines, for whom a target such as 1.0 to 5.0 used to be a regression."""
+    is_inferred = not (settings["problem"] or settings["metric"])
+    if not (
+        is_inferred
+        and target.problem == "multiclass"
+        and table.column(target.name).type == "number"
+    ):
+        return []
+    message = (
+        f"{format_value(target.name)} has only a few whole numbers, so they are classes; "
+        "to predict a quantity, use --problem regression"
+    )
+    return [{"column": target.name, "kind": "classes", "message": message}]
 
 
 def describe_split_loss(lost_rows: int, all_rows: int) -> Settings:

@@ -14,6 +14,7 @@ from ...flows.settings import Settings
 from .check import Comparison, compare, format_score, simple_baselines
 from .clusters import merge_clusters
 from .intervals import Bootstrap, Predictions, score_intervals
+from .loading import LabeledRows
 from .other_splits import OtherSplit, SplitProbe
 from .training import Training, TrainingResult
 
@@ -32,7 +33,7 @@ def time_blocks(times: numpy.ndarray) -> Any:
 
 
 def concatenate(first: Predictions, second: Predictions) -> Predictions:
-    """Joins the answers for two sets of rows that have no cluster in common."""
+    """Joins the answers for two sets of rows, and keeps their clusters apart."""
     clusters = [numpy.unique(it.clusters, return_inverse=True)[1] for it in (first, second)]
     return replace(
         first,
@@ -53,14 +54,18 @@ class Judge:
         self.baselines = simple_baselines(training)
         self.other_splits: list[Settings] = []
 
-        self.validation = training.answers(self.data.train, result.held, result.validation)
+        validation = training.answers(self.data.train, result.held, result.validation)
+        self.validation = replace(
+            validation, clusters=self.clusters_of(self.data.train)[result.held]
+        )
+        self.held = result.held
         test = training.answers(self.data.test, slice(None), result.test)
-        self.test = replace(test, clusters=self.test_clusters())
+        self.test = replace(test, clusters=self.clusters_of(self.data.test))
 
-    def test_clusters(self) -> Any:
-        """Numbers the test rows so that related rows have the same number."""
-        context = self.data.test.context
-        clusters = self.data.test.clusters()
+    def clusters_of(self, rows: LabeledRows) -> Any:
+        """Numbers the rows so that related rows have the same number."""
+        context = rows.context
+        clusters = rows.clusters()
         if "group" in context:
             return clusters
 
@@ -144,6 +149,23 @@ class Judge:
             self.add_other_split(entry, rows, self.metric, (opening, ", which applies to new data"))
         return rows
 
+    def with_validation_rows(self, rows: Predictions) -> Predictions:
+        """Joins the validation rows and the test `rows`, which may share entities."""
+        if not len(rows.labels):
+            return self.validation
+
+        pooled = concatenate(self.validation, rows)
+        test_rows = slice(None) if self.data.test_copies is None else ~self.data.test_copies
+        for field in (it.field for it in self.data.split_candidates if it.is_required):
+            entities = (
+                self.data.train.context[field][self.held],
+                self.data.test.context[field][test_rows],
+            )
+            pooled = replace(
+                pooled, clusters=merge_clusters(numpy.hstack(entities), pooled.clusters)
+            )
+        return pooled
+
     def compare_on_test(self) -> tuple[Comparison | None, str]:
         """Returns the comparison with the baseline, and the opening words that say which rows it uses."""
         rows = self.rows_without_copies()
@@ -152,9 +174,7 @@ class Judge:
 
         is_small = rows.cluster_count < SMALL_TEST_CLUSTERS
         if not comparison or (comparison.verdict == "tie" and is_small):
-            pooled_rows = (
-                concatenate(self.validation, rows) if len(rows.labels) else self.validation
-            )
+            pooled_rows = self.with_validation_rows(rows)
             pooled = compare(pooled_rows, self.metric, self.baselines, VALIDATION_CONFIDENCE)
             if pooled and (pooled.verdict == "better" or not comparison):
                 return pooled, "the test alone cannot show a gain; with the validation rows, "
