@@ -22,7 +22,11 @@ pub(super) fn ignored_settings(
     match operation {
         "CreateTrainingJob" => of_training_job(api, request),
         "CreateHyperParameterTuningJob" => of_tuning_job(api, request),
-        "CreateModel" => Vec::from_iter(lifted_isolation(request, serves_hub_model(request))),
+        "CreateModel" => of_model(request),
+        "CreateModelPackage" | "UpdateModelPackage" => {
+            let settings = unchecked_etags(&request["InferenceSpecification"]);
+            super::related::prefixed("InferenceSpecification", settings)
+        }
         "CreateEndpointConfig" => of_endpoint_config(request),
         "CreateAutoMLJobV2" => of_automl_job(request),
         "CreateRepository" => of_repository(api, request),
@@ -146,6 +150,32 @@ fn of_tuning_job(api: &ApiContext, request: &Value) -> Vec<IgnoredSetting> {
     settings
 }
 
+fn of_model(request: &Value) -> Vec<IgnoredSetting> {
+    let mut settings = unchecked_etags(request);
+    settings.extend(lifted_isolation(request, serves_hub_model(request)));
+    settings
+}
+
+/// Reports the ETags of a model's containers that belong to a prefix instead of an object.
+fn unchecked_etags(model: &Value) -> Vec<IgnoredSetting> {
+    let listed = array_items(&model["Containers"]).iter().enumerate();
+    let listed = listed.map(|(index, it)| (format!("Containers[{index}]"), it));
+    let primary = ("PrimaryContainer".to_owned(), &model["PrimaryContainer"]);
+
+    let mut settings = Vec::new();
+    for (path, container) in listed.chain([primary]) {
+        let source = &container["ModelDataSource"]["S3DataSource"];
+        for (member, uri_member) in [("ETag", "S3Uri"), ("ManifestEtag", "ManifestS3Uri")] {
+            let uri = get_str(source, uri_member);
+            if is_effective(&source[member]) && (uri.is_empty() || uri.ends_with('/')) {
+                let name = format!("{path}.ModelDataSource.S3DataSource.{member}");
+                settings.push(IgnoredSetting::protection(name, "only a single object has an ETag"));
+            }
+        }
+    }
+    settings
+}
+
 fn of_endpoint_config(request: &Value) -> Vec<IgnoredSetting> {
     let mut settings = Vec::new();
     for (index, variant) in array_items(&request["ProductionVariants"]).iter().enumerate() {
@@ -156,6 +186,14 @@ fn of_endpoint_config(request: &Value) -> Vec<IgnoredSetting> {
             let reason = "only the cluster's slots limit the copies of inference components";
             settings.push(IgnoredSetting::new(name, reason));
         }
+    }
+
+    if request["ProductionVariants"][0]["ModelName"].is_null() {
+        settings.extend(if_set(
+            request,
+            "ExplainerConfig",
+            "inference components are not explained",
+        ));
     }
     settings
 }
