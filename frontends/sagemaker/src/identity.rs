@@ -22,7 +22,7 @@ use crate::topics::xml_error;
 /// The role that every user has.
 const DEFAULT_ROLE: &str = "cohort";
 /// The changes that succeed for every user. Earlier releases stored nothing, and so accepted them
-/// from viewers too. A leader from such a release still stores nothing.
+/// from viewers too.
 const OPEN_OPERATIONS: [&str; 8] = [
     "AttachRolePolicy",
     "CreatePolicy",
@@ -121,15 +121,31 @@ impl IamCall<'_> {
         (1..).map_while(tag).collect()
     }
 
-    /// Finds a role or policy. That of another project does not exist for the caller. During an
-    /// upgrade, a leader from an earlier release rejects the kind as invalid.
+    /// Finds a role or policy. That of another project does not exist for the caller.
     async fn find<K: Kind>(&self, title: &str) -> Result<Option<RecordOf<K>>> {
+        match self.look_up::<K>(title).await {
+            // During an upgrade, a leader from an earlier release does not know the kind.
+            Err(ClientError::Invalid(_)) => Ok(None),
+            result => Ok(result?),
+        }
+    }
+
+    async fn look_up<K: Kind>(&self, title: &str) -> Result<Option<RecordOf<K>>, ClientError> {
         match self.api.client.record::<K>(record_name(title).as_str()).await {
-            Ok(record) => Ok(Some(record)),
-            Err(ClientError::NotFound(_) | ClientError::Denied(_) | ClientError::Invalid(_)) => {
-                Ok(None)
+            Err(ClientError::NotFound(_) | ClientError::Denied(_)) => Ok(None),
+            result => result.map(Some),
+        }
+    }
+
+    /// Rejects a viewer's change before anything is looked up for it.
+    async fn authorize(&self) -> Result<()> {
+        let operation = self.operation();
+        let is_read = operation.starts_with("Get") || operation.starts_with("List");
+        match &self.api.authorization {
+            Some(authorization) if !is_read && !OPEN_OPERATIONS.contains(&operation) => {
+                Ok(authorization.require_write_access().await?)
             }
-            Err(error) => Err(error.into()),
+            _ => Ok(()),
         }
     }
 
@@ -141,7 +157,14 @@ impl IamCall<'_> {
         change: impl Fn(Option<K::Spec>) -> Result<K::Spec>,
     ) -> Result<K::Spec> {
         for _ in 0..MAX_ATTEMPTS {
-            let (name, precondition, current_spec) = match self.find::<K>(title).await? {
+            let record = match self.look_up::<K>(title).await {
+                // An earlier release's leader cannot store the change.
+                Err(ClientError::Invalid(_)) if OPEN_OPERATIONS.contains(&self.operation()) => {
+                    return change(None);
+                }
+                result => result?,
+            };
+            let (name, precondition, current_spec) = match record {
                 Some(it) => (it.name, Precondition::Revision(it.revision), Some(it.spec)),
                 None => (record_name(title), Precondition::Absent, None),
             };
@@ -149,18 +172,16 @@ impl IamCall<'_> {
 
             match self.api.client.apply::<K>(name, &spec, self.tags(), precondition).await {
                 Err(ClientError::Conflict(_) | ClientError::Exists(_)) => {}
-                result => return self.forgive_rejection(result).map(|()| spec),
+                result => return self.forgive_denial(result).map(|()| spec),
             }
         }
         Err(ApiError::new("ConcurrentModification", format!("others keep changing `{title:.128}`")))
     }
 
     /// Lets one of the [`OPEN_OPERATIONS`] succeed although its change was not stored.
-    fn forgive_rejection<T>(&self, result: Result<T, ClientError>) -> Result<()> {
+    fn forgive_denial<T>(&self, result: Result<T, ClientError>) -> Result<()> {
         match result {
-            Err(ClientError::Denied(reason) | ClientError::Invalid(reason))
-                if OPEN_OPERATIONS.contains(&self.operation()) =>
-            {
+            Err(ClientError::Denied(reason)) if OPEN_OPERATIONS.contains(&self.operation()) => {
                 tracing::warn!(operation = self.operation(), reason, "an IAM change is not stored");
                 Ok(())
             }

@@ -29,6 +29,8 @@ pub(super) const OPERATIONS: [&str; 11] = [
 const MAX_VERSIONS: usize = 5;
 
 pub(super) async fn handle_operation(call: &IamCall<'_>) -> Result<String> {
+    call.authorize().await?;
+
     let operation = call.operation();
     if operation == "CreatePolicy" {
         return create(call).await;
@@ -65,7 +67,7 @@ pub(super) async fn handle_operation(call: &IamCall<'_>) -> Result<String> {
             Ok(String::new())
         }
         "DeletePolicy" => {
-            call.forgive_rejection(call.api.client.delete(IamPolicy::NAME, &record.id).await)?;
+            call.forgive_denial(call.api.client.delete(IamPolicy::NAME, &record.id).await)?;
             Ok(String::new())
         }
         _ => {

@@ -47,6 +47,8 @@ struct Role {
 }
 
 pub(super) async fn handle_operation(call: &IamCall<'_>) -> Result<String> {
+    call.authorize().await?;
+
     let name = call.field("RoleName").unwrap_or(DEFAULT_ROLE);
     let operation = call.operation();
 
@@ -118,7 +120,7 @@ async fn delete(call: &IamCall<'_>, name: &str) -> Result<()> {
 
     let tag_keys = Vec::from_iter(record.tags.into_keys());
     if !tag_keys.is_empty() {
-        call.forgive_rejection(
+        call.forgive_denial(
             call.api.client.tag(IamRole::NAME, &record.id, Tags::new(), tag_keys).await,
         )?;
     }
