@@ -262,7 +262,8 @@ def test_a_bad_positive_class_or_weight_is_refused(run, last_weight, settings, e
 
 def test_a_quantity_on_a_grid_is_no_id(run):
     rows = ((5 * index, x, 10 * index + 400 * x) for index, x in enumerate(noise(200)))
-    assert run(to_csv("dose,x,y", rows)).report["needed"] == ["dose", "x"]
+    data = run(to_csv("dose,x,y", rows))
+    assert data.report["needed"] == ["dose", "x"] and ("dose", "identifier") in warning_kinds(data)
 
 
 def test_a_saved_flow_warns_that_decimals_are_classes(run):

@@ -316,6 +316,17 @@ class FlowDrafter:
                         f"{text}, so it is treated as a leak and dropped; if it is known at prediction time, use --keep",
                     )
 
+        unused = {*itertools.chain(*columns_to_drop.values()), *self.ignored_columns}
+        explained = {*self.kept, self.time, self.group, self.weight}
+        for name in self.features():
+            is_mostly_unique = 2 * column_profiles[name]["distinct"] > min(table.rows, SAMPLE_ROWS)
+            if name not in unused | explained and is_mostly_unique and is_id_with_gaps(table, name):
+                self.warn(
+                    name,
+                    "identifier",
+                    "has another value in each row, and is used; if it is an id, use --ignore",
+                )
+
         if not set(self.features()) - {
             *itertools.chain(*columns_to_drop.values()),
             *self.ignored_columns,
