@@ -441,6 +441,7 @@ impl ScriptRunner {
                 RankReport::Checkpoint(checkpoint)
             }
             "finished" => RankReport::Finished(ModelArtifact {
+                failed_check: None,
                 sharded: false,
                 key: format!("models/{}/{}", task.workload, task.generation),
                 sha256: "ab".into(),
