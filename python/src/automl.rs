@@ -50,9 +50,9 @@ pub const METRICS: [&str; 12] = [
     "mae",
 ];
 /// Explains why a pipeline did not deploy a model. The placeholders are those of `pipeline.toml`.
-pub const NOT_DEPLOYED_MESSAGE: &str = "{steps.register.model} is not deployed: its test score is {steps.train.metrics.score}, and \
-    the baseline scores {steps.train.metrics.baseline}. The gain that its check confirms, \
-    {steps.train.metrics.checked_gain}, is below min_gain = {parameters.min_gain}; a run with min_gain=-1 deploys any model";
+pub const NOT_DEPLOYED_MESSAGE: &str = "{steps.register.model} is not deployed: the gain that its check confirms, \
+    {steps.train.metrics.checked_gain}, is below min_gain = {parameters.min_gain}. If it failed the check, \
+    the training's warning gives the reason; a run with min_gain=-1 deploys any model";
 const TRAIN_CHANNEL: &str = "train";
 const TEST_CHANNEL: &str = "test";
 

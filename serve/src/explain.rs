@@ -36,7 +36,8 @@ const MAX_SYNTHETIC_RECORDS: u64 = 2_000_000;
 /// Probabilities are kept this far from 0 and 1, where the log-odds are infinite.
 const LOGIT_MARGIN: f64 = 1e-9;
 const NO_BASELINE_NOTE: &str = "the request asks for explanations, but there is no baseline to \
-    compare with: train the model with `cluster train`, or give its endpoint an ExplainerConfig";
+    compare with: only classifiers and regressors of `cluster train` have one, not forecasts or \
+    models of earlier releases; for other models, give the endpoint an ExplainerConfig";
 
 /// A response extension with the model's own response, which data capture stores for monitors.
 #[derive(Clone, Debug)]

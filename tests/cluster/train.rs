@@ -245,6 +245,13 @@ fn class_weights_and_both_splits_reach_the_job_and_the_pipeline() {
     assert!(pipeline.contains("positive = \"-1\"\nweight = \"share\""), "{pipeline}");
     let flow = read("flow.toml");
     assert!(flow.contains("method = \"time\"") && flow.contains("group = \"customer\""), "{flow}");
+
+    let arguments = ["train", "bills/flow.toml", "--positive", "-1", "--write-only"];
+    let stderr = run_cli(folder, &arguments).expect_code(0).stderr;
+    assert!(
+        stderr.contains("used --weight, but") && !stderr.contains("--positive, but"),
+        "{stderr}"
+    );
 }
 
 #[test]
@@ -370,7 +377,7 @@ fn model_is_deployed_monitored_and_retrained_from_generated_files() {
     ));
     let CommandOutput { stdout, stderr, .. } = output.expect_code(7);
     assert!(stdout.contains("BASELINE") && stdout.contains("-p min_gain=-1"), "{stdout}");
-    assert!(stderr.contains("is not deployed: its test score is 0."), "{stderr}");
+    assert!(stderr.contains("is not deployed: the gain that its check confirms"), "{stderr}");
     assert!(stderr.contains("test auc 0.") && stderr.contains("baseline 0.5000"), "{stderr}");
     assert!(stderr.contains(" (gain "), "{stderr}");
     assert!(stdout.contains("warning: the model fails the check"), "{stdout}");

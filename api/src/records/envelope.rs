@@ -4,11 +4,11 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
+use api_job::ignored::IgnoredSetting;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::ids::Name;
-use crate::ignored::IgnoredSetting;
 use crate::is_default;
 
 /// The project of records that specify no project, such as records from earlier releases.

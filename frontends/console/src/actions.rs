@@ -180,14 +180,14 @@ fn confirmation_page(
         }
     };
 
-    let failed_check = crate::model::failed_check_of(entry);
+    let failed_check = crate::model_status::failed_check_of(entry);
     let failed_check = failed_check.filter(|_| ["deploy", "approve"].contains(&action));
     let body = html! {
         form.card.narrow method="post" {
             @if let Some(error_message) = error_message { (parts::error_notice(error_message)) }
             (parts::idempotency_field())
             p { (kind_display_name(kind)) " " code { (id) } " " (parts::state_badge(entry.row.phase)) }
-            (crate::model::failed_check_notice(failed_check))
+            (crate::model_status::failed_check_notice(failed_check))
             p { (effect) }
             @if ["approve", "reject"].contains(&action) {
                 label { "Reason" input name="reason" maxlength="1024" value=[form.get("reason")]; }

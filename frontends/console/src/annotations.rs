@@ -20,7 +20,7 @@ pub(crate) async fn wait_reasons(context: &RequestContext) -> WaitReasons {
 
 pub(crate) async fn annotate(context: &RequestContext, entries: &mut [ListEntry]) {
     context.client.annotate_wait_reasons(entries).await;
-    crate::model::drop_irrelevant_approvals(context, entries).await;
+    crate::model_status::drop_irrelevant_approvals(context, entries).await;
 
     let mut titles = BTreeMap::<String, String>::new();
     for ListEntry { row, .. } in entries {

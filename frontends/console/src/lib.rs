@@ -26,6 +26,7 @@ mod graph;
 mod guard;
 mod lineage;
 mod list;
+mod model_status;
 mod notebook_run;
 mod openid;
 mod overview;

@@ -1,9 +1,9 @@
 //! The model registry pages: a version with its approvals and endpoints, and a group with its
 //! versions.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
-use api::protocol::query::{Condition, Operator, Query};
+use api::protocol::query::Query;
 use api::records::{KIND_ENDPOINT, KIND_JOB, KIND_MODEL};
 use api::tracking::KIND_RUN;
 use api::{Name, display};
@@ -11,12 +11,13 @@ use client::ListEntry;
 use coordinator_core::kinds::endpoint::EndpointRecord;
 use coordinator_core::kinds::model::{self, Approval, Model};
 use coordinator_core::kinds::model_group::ModelGroup;
-use coordinator_core::kinds::pipeline::KIND_PIPELINE_RUN;
 use coordinator_core::kinds::{Kind, RecordOf};
 use maud::{Markup, html};
-use serde_json::Value;
 
 use crate::context::{FormFields, RequestContext};
+use crate::model_status::{
+    FAILED_CHECK_COLUMN, failed_check_badge, failed_check_notice, is_approval_relevant,
+};
 use crate::page::{Page, Result};
 use crate::parts::{self, card, record_path};
 
@@ -31,8 +32,6 @@ pub(crate) const HIDDEN_COLUMNS: [&str; 11] = {
     let [a, b, c, d, e, f] = model::HIDDEN_COLUMNS;
     [a, b, c, d, e, f, "version", "from", "job", "run", FAILED_CHECK_COLUMN]
 };
-/// Why a version failed its quality check. Lists show a badge instead.
-const FAILED_CHECK_COLUMN: &str = "failed_check";
 
 type VersionRecord = RecordOf<Model>;
 type GroupRecord = RecordOf<ModelGroup>;
@@ -252,78 +251,6 @@ fn endpoint_links(endpoints: &[&str]) -> Markup {
 fn aliases(version: &VersionRecord, group: Option<&GroupRecord>) -> Markup {
     let group_and_number = group.zip(model::id(version).version);
     html! { @for alias in group_and_number.iter().flat_map(|(group, number)| group.status.aliases_of(*number)) { code { "@" (alias) } " " } }
-}
-
-/// Returns a list condition that hides the models of pipeline steps that have been registered.
-/// Each would otherwise appear twice: under the step's name and under the registered one.
-pub(crate) async fn exclude_registered_results(
-    context: &RequestContext,
-) -> Result<Option<Condition>> {
-    let read_newest = async |filter: Vec<Condition>| {
-        let kinds = vec![KIND_MODEL.to_owned()];
-        let query = Query { kinds, filter, descending: true, ..Query::default() };
-        crate::runs::read_rows(context, &query, &["from".to_owned()]).await.map(|(rows, _)| rows)
-    };
-
-    let is_from_pipeline =
-        Condition::new(&format!("tags.{KIND_PIPELINE_RUN}"), Operator::NotEqual, Value::Null);
-    let is_registered = Condition::new("registered", Operator::NotEqual, Value::Null);
-    let registered = read_newest(vec![is_registered]).await?;
-    let step_results = read_newest(vec![
-        is_from_pipeline,
-        Condition::new("registered", Operator::Equal, Value::Null),
-        Condition::new("serving", Operator::Equal, Value::Null),
-    ])
-    .await?;
-
-    let originals: BTreeSet<&str> = registered.iter().map(|row| row.text("from")).collect();
-    let mut hidden_ids: Vec<&str> = step_results.iter().map(|row| row.text("id")).collect();
-    hidden_ids.retain(|id| originals.contains(id));
-    Ok((!hidden_ids.is_empty()).then(|| Condition::new("id", Operator::NotIn, hidden_ids)))
-}
-
-/// Returns whether a version's approval status means anything. A version that nobody has reviewed
-/// is "pending", but can be deployed unless its group requires approval.
-fn is_approval_relevant(version: &VersionRecord, group: Option<&GroupRecord>) -> bool {
-    !version.status.reviews.is_empty() || group.is_some_and(|group| group.spec.requires_approval)
-}
-
-/// Removes the `approval` column from the versions for which [`is_approval_relevant`] is false.
-pub(crate) async fn drop_irrelevant_approvals(context: &RequestContext, entries: &mut [ListEntry]) {
-    let mut groups = BTreeMap::new();
-    for entry in entries.iter_mut().filter(|entry| entry.kind == KIND_MODEL) {
-        let Ok(version) = entry.record::<VersionRecord>() else { continue };
-        if !entry.row.columns.contains_key("approval") {
-            continue;
-        }
-        if !groups.contains_key(&version.name) {
-            let Ok(group) = context.client.model_group_by_name(&version.name).await else {
-                continue;
-            };
-            groups.insert(version.name.clone(), group);
-        }
-
-        if !is_approval_relevant(&version, groups[&version.name].as_ref()) {
-            entry.row.columns.remove("approval");
-        }
-    }
-}
-
-/// Returns why a listed version failed its quality check, if it did.
-pub(crate) fn failed_check_of(entry: &ListEntry) -> Option<&str> {
-    entry.row.columns.get(FAILED_CHECK_COLUMN).and_then(Value::as_str)
-}
-
-pub(crate) fn failed_check_badge(reason: Option<&str>) -> Markup {
-    html! { @if let Some(reason) = reason { " " span.state.warning title=(reason) { "failed its check" } } }
-}
-
-pub(crate) fn failed_check_notice(reason: Option<&str>) -> Markup {
-    html! {
-        @if let Some(reason) = reason {
-            p.notice.warning #failed-check { strong { "This model failed its check: " } (parts::render_message(reason)) "." }
-        }
-    }
 }
 
 /// Renders an approval status, reusing the colours of the run states.

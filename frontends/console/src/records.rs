@@ -127,7 +127,7 @@ pub(crate) async fn list_records(
     let hides_trials =
         kind == KIND_MODEL && filter_text.is_none() && fields.get(SHOW_TRIALS_PARAM).is_none();
     let exclude_step_results = match hides_trials {
-        true => crate::model::exclude_registered_results(&context).await?,
+        true => crate::model_status::exclude_registered_results(&context).await?,
         false => None,
     };
     let hides_step_results = exclude_step_results.is_some();
@@ -307,7 +307,7 @@ pub(crate) fn render_table(
         @for entry in entries {
             tr id={ (kind) "-" (entry.envelope.id) } {
                 th scope="row" { a href=(record_path(kind, &entry.envelope.id)) { (truncate(record_title(entry), 80)) } }
-                @if has_state(kind) { td { (parts::state_badge(entry.row.phase)) (crate::model::failed_check_badge(crate::model::failed_check_of(entry))) } }
+                @if has_state(kind) { td { (parts::state_badge(entry.row.phase)) (crate::model_status::failed_check_badge(crate::model_status::failed_check_of(entry))) } }
                 @for column in &columns {
                     @let is_absent = *column != QUALITY_COLUMN && entry.format_field(column) == "-";
                     td.absent[is_absent] data-label=(column_name(column)) { (render_cell(entry, column)) }

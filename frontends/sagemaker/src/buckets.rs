@@ -10,6 +10,7 @@
 mod access;
 mod built_in;
 mod checksums;
+mod conversions;
 mod forward;
 mod frontend;
 mod layout;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::Address;
-use api::config::{StoreSection, TlsSection};
+use api::config::{EncryptionSection, StoreSection, TlsSection};
 use api::resources::InstanceSize;
 use api::schema::AlgorithmSchema;
 pub(crate) use api::spec::image::AWS_ACCOUNT_ID;
@@ -58,6 +58,14 @@ pub struct ApiOptions {
     /// Converts a third-party language model. Blocking.
     pub convert_language_model:
         fn(LanguageModelConversion) -> LocalBoxFuture<'static, Result<(), String>>,
+}
+
+impl ApiOptions {
+    /// Returns whether the cluster itself encrypts all objects in its buckets.
+    pub(crate) fn is_encrypted_at_rest(&self) -> bool {
+        matches!(self.buckets, BucketBackend::Folder(_))
+            && self.store.encryption != EncryptionSection::default()
+    }
 }
 
 /// The state that operation handlers use.

@@ -133,7 +133,8 @@ async fn handle_request(State((api, s3)): State<Services>, request: Request) -> 
                 permissions::authorize_uris(&api.options, &authorization, &operation, &request)
                     .await?;
                 let call = OperationCall::new(&api, &caller, &operation, &request);
-                Ok(respond(&operations::handle_operation(call).await?))
+                let api = &members::review_call(call).await?;
+                Ok(respond(&operations::handle_operation(OperationCall { api, ..call }).await?))
             }
             "logs" => {
                 let (operation, request) = parse_json_request(&head.headers, &body)?;

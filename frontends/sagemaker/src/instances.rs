@@ -13,7 +13,6 @@ use serde_json::Value;
 
 use crate::context::ApiContext;
 use crate::error::{ApiError, Result};
-use crate::values::array_items;
 
 type InstanceTypes = BTreeMap<String, InstanceSize>;
 
@@ -37,10 +36,10 @@ pub(crate) fn type_names() -> impl Iterator<Item = &'static str> {
 
 /// Returns the objects that name an instance type in a section of a request, highest priority first.
 fn alternatives(section: &Value) -> Vec<&Value> {
-    let mut pools = Vec::from_iter(array_items(&section[POOLS_FIELD]));
+    let mut pools = Vec::from_iter(section[POOLS_FIELD].as_array().into_iter().flatten());
     pools.sort_by_key(|pool| pool["Priority"].as_u64());
 
-    let preferences = array_items(&section[PREFERENCES_FIELD]);
+    let preferences = section[PREFERENCES_FIELD].as_array().into_iter().flatten();
     let entries = [section].into_iter().chain(preferences).chain(pools);
     entries.filter(|entry| entry[INSTANCE_TYPE_FIELD].is_string()).collect()
 }
@@ -81,7 +80,7 @@ pub(crate) fn job_instance_count(section: &Value) -> Result<NonZeroU32> {
 
 /// Adds the chosen type and count to the description of a job that has `InstancePreferences`.
 pub(crate) fn describe_selection(section: &mut Value) {
-    if array_items(&section[PREFERENCES_FIELD]).is_empty() {
+    if section[PREFERENCES_FIELD].as_array().is_none_or(Vec::is_empty) {
         return;
     }
 
@@ -144,7 +143,8 @@ pub(crate) fn mask_custom_types<'a>(
         let mut paths = Vec::new();
         for field in [PREFERENCES_FIELD, POOLS_FIELD] {
             let list_path = format!("{section}/{field}");
-            let entry_count = request.pointer(&list_path).map_or(0, |list| array_items(list).len());
+            let entry_count =
+                request.pointer(&list_path).and_then(Value::as_array).map_or(0, Vec::len);
             paths.extend((0..entry_count).map(|index| format!("{list_path}/{index}")));
         }
         paths.push(section);

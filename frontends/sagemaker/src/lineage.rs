@@ -18,7 +18,7 @@ use self::entity::{Entity, LineageType, arn_path};
 use crate::context::{ApiCaller, ApiContext, OperationCall};
 use crate::error::Result;
 use crate::experiments::documents::not_found;
-use crate::values::{get_str, get_timestamp, paginate_entries};
+use crate::values::{get_str, is_in_time_range, paginate_entries};
 
 /// The operations that [`handle_operation`] supports.
 pub(crate) const OPERATIONS: [&str; 19] = [
@@ -126,14 +126,6 @@ pub(crate) async fn transform_component(
     summary.remove("TrialComponentType");
     summary.insert("TrialComponentSource".into(), json!({ "SourceArn": arn }));
     Ok(Some(summary.into()))
-}
-
-/// Returns whether a timestamp in seconds lies between the request's `{prefix}After` and
-/// `{prefix}Before`.
-pub(crate) fn is_in_time_range(request: &Value, prefix: &str, timestamp: f64) -> Result<bool> {
-    let limit = |side: &str| get_timestamp(request, &format!("{prefix}{side}"));
-    Ok(limit("After")?.is_none_or(|it| timestamp > it)
-        && limit("Before")?.is_none_or(|it| timestamp < it))
 }
 
 async fn list_entities(

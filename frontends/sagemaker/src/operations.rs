@@ -4,7 +4,7 @@ use serde_json::Value;
 
 use crate::context::{ApiContext, OperationCall};
 use crate::error::{ApiError, Result};
-use crate::{is_available, members, model};
+use crate::{is_available, model};
 
 /// Validates a request against the service model and normalizes its URIs.
 pub(crate) fn validate_and_normalize(
@@ -23,11 +23,10 @@ pub(crate) fn validate_and_normalize(
     Ok(())
 }
 
-/// Dispatches a request that has already been validated.
+/// Dispatches a request that has already been validated, and whose members have been reviewed.
 pub(crate) async fn handle_operation(call: OperationCall<'_>) -> Result<Value> {
     let OperationCall { operation, .. } = call;
-    let api = &members::review_call(call).await?;
-    crate::dispatch_operation(OperationCall { api, ..call }).await.unwrap_or_else(|| {
+    crate::dispatch_operation(call).await.unwrap_or_else(|| {
         let is_known = model::is_operation(operation);
         let problem = if is_known { "is not available here yet" } else { "does not exist" };
         let message = format!(

@@ -12,9 +12,8 @@ use store::TicketKind;
 
 use crate::context::{ApiCaller, ApiContext, OperationCall};
 use crate::error::{ApiError, Result};
-use crate::lineage::is_in_time_range;
 use crate::resources::{self, ApiResource, NOT_FOUND, TagLookup, VALIDATION_ERROR, without_tags};
-use crate::values::{self, get_str, to_epoch_seconds, to_record_id};
+use crate::values::{self, get_str, is_in_time_range, to_epoch_seconds, to_record_id};
 
 /// The operations that [`handle_operation`] supports.
 pub(crate) const OPERATIONS: [&str; 5] = [

@@ -70,6 +70,14 @@ pub(crate) fn get_timestamp(request: &Value, name: &str) -> Result<Option<f64>> 
     parse_time(text).map(Some).ok_or_else(invalid_time)
 }
 
+/// Returns whether a timestamp in seconds lies between the request's `{prefix}After` and
+/// `{prefix}Before`.
+pub(crate) fn is_in_time_range(request: &Value, prefix: &str, timestamp: f64) -> Result<bool> {
+    let limit = |side: &str| get_timestamp(request, &format!("{prefix}{side}"));
+    Ok(limit("After")?.is_none_or(|it| timestamp > it)
+        && limit("Before")?.is_none_or(|it| timestamp < it))
+}
+
 /// Parses epoch seconds or an ISO 8601 time. A time without a zone is taken as UTC.
 pub(crate) fn parse_time(text: &str) -> Option<f64> {
     let zoned_time = DateTime::parse_from_rfc3339(text).ok().map(|time| time.naive_utc());

@@ -78,6 +78,19 @@ def test_copies_in_a_test_table_do_not_pass_the_check(tmp_path):
     assert report["other_splits"][0]["kind"] == "copies" and not job_metrics["check_passed"]
 
 
+def test_rows_without_weight_are_dropped_with_a_warning(tmp_path):
+    table = measurements(300).assign(w=[0] * 3 + [1] * 297)
+    report, _ = train(tmp_path, table, weight="w")
+    assert any("is 0 in 3 rows" in it["message"] for it in report["warnings"])
+
+
+def test_a_negative_weight_is_located(tmp_path, capfd):
+    table = measurements(300).assign(w=[1] * 6 + [-1] + [1] * 293)
+    with pytest.raises(subprocess.CalledProcessError):
+        train(tmp_path, table, weight="w")
+    assert "in 1 row, first in data row 7" in "".join(capfd.readouterr())
+
+
 def test_scores_follow_the_positive_class_and_the_weights(tmp_path):
     table = measurements(600).eval("w = 1 + 9 * (c > 0)\ny = (a + y > -1) * 1", engine="python")
     test = table[400:]

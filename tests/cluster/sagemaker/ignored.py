@@ -116,6 +116,11 @@ def check_endpoints_and_transforms() -> None:
     wait_for_endpoint()
     expect("endpoint", "web")
 
+    printed("deploy", "fenced", "--name", "web")
+    expect("endpoint", "web", "Model[fenced].VpcConfig")
+    printed("deploy", "open", "--name", "web")
+    expect("endpoint", "web")
+
     put("rows/a.csv", "1\n")
     source = {"S3DataSource": {"S3DataType": "S3Prefix", "S3Uri": "s3://mine/rows"}}
     sagemaker.create_transform_job(

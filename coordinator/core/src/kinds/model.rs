@@ -45,6 +45,9 @@ use crate::kinds::task::TaskType;
 use crate::names;
 use crate::records::Records;
 
+/// Starts the names of a model's ignored settings in another record, as in `Model[NAME].VpcConfig`.
+pub const IGNORED_SETTINGS_PREFIX: &str = "Model";
+
 /// The task that unpacks or converts a SageMaker model and copies it to the store.
 pub static IMPORT_TASK: TaskType<ImportInput, ImportOutput> =
     TaskType::new("import a model", TaskWeight::Heavy);

@@ -10,6 +10,7 @@
 use std::collections::BTreeMap;
 
 use api::ids::ModelId;
+use api::ignored::refuse_protections;
 use api::json::convert;
 use api::protocol::command::{ApplyRequest, Precondition};
 use api::protocol::events::ModelArtifact;
@@ -20,6 +21,7 @@ use serde_json::{Value, json};
 
 use super::Leader;
 use super::client::{MAX_SPEC_BYTES, RecordOrigin};
+use super::ignored::inherit_from_models;
 use super::index::Workload;
 use crate::decision::{Effect, Rejection};
 use crate::draft::DecisionBuilder;
@@ -224,11 +226,26 @@ impl Leader {
         record.desired_state = DesiredState::Running;
         record.revision += 1;
         record.tags.extend(tags);
+        // SageMaker's API includes the settings of a record's models in its own report.
+        let has_report = !ignored_settings.add.is_empty();
         ignored_settings.apply_to(&mut record.ignored_settings);
 
         let mut view = self.view(&project_records, &RecordKey::new(&kind, &record.id));
         view.user.clone_from(&origin.owner);
-        let admitted_record = kind_handler.admit(&record, previous.as_ref(), &view)?;
+        let mut admitted_record = kind_handler.admit(&record, previous.as_ref(), &view)?;
+
+        if !has_report {
+            let inherited = inherit_from_models(
+                &project_records,
+                &kind,
+                &mut admitted_record,
+                previous.as_ref(),
+            );
+            if self.options.refuse_ignored_protections {
+                refuse_protections(&inherited).map_err(Rejection::Invalid)?;
+            }
+        }
+
         records.check_archive_reads()?;
         Ok((kind_handler, admitted_record))
     }

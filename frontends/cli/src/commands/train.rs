@@ -333,6 +333,11 @@ impl<'a> TrainingPlan<'a> {
             };
             eprintln!("warning: the endpoint gets no monitor, because {reason}");
         }
+        for option in pipeline.dropped_options() {
+            eprintln!(
+                "warning: the previous training of `{name}` used --{option}, but this one does not; repeat the flag to keep it"
+            );
+        }
         if !args.deploy && self.had_deploy_step(&cluster.client).await? {
             eprintln!(
                 "warning: {} no longer deploys or monitors, so the endpoint `{name}` does not get the new model; add --deploy to keep these steps",

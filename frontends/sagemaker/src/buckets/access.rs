@@ -20,8 +20,8 @@ use s3s::{S3Error, S3ErrorCode, S3Request, S3Result, s3_error};
 use store::buckets::{buckets_root_for, default_uri, internal_key};
 use store::{BucketBackend, Credential, STORE_BUCKET, Store};
 
+use super::conversions::store_to_s3_error;
 use super::objects::io_to_s3_error;
-use super::store_bucket::store_to_s3_error;
 use super::{layout, members, settings, split_uri};
 use crate::context::{ApiContext, ApiOptions};
 use crate::error::Result;

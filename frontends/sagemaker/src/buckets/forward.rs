@@ -25,9 +25,9 @@ use super::access::{
     BucketAccessRequest, COPY_SOURCE_HEADER, S3RequestContext, is_for_store, to_s3_error,
 };
 use super::checksums;
+use super::conversions::{store_to_s3_error, to_s3_body};
 use super::members::OWNER_HEADERS;
 use super::settings::{Review, ServerChange, Setting, tags_of_new_bucket};
-use super::store_bucket::{store_to_s3_error, to_s3_body};
 use crate::context::AWS_ACCOUNT_ID;
 
 /// Clients upload large files in 8 MiB parts, well below this limit.

@@ -134,7 +134,7 @@ impl S3Frontend {
 
         if response.status().is_success()
             && context.writes_object()
-            && members::is_encrypted_at_rest(&self.api.options)
+            && self.api.options.is_encrypted_at_rest()
         {
             response.headers_mut().insert(ENCRYPTION_HEADER, HeaderValue::from_static("AES256"));
         }

@@ -3,7 +3,6 @@
 //! A member arrives as a header, as a parameter of a presigned URL, or as a field of an HTML form.
 //! The last two are first copied to the headers, where the check and the handlers read them.
 
-use api::config::EncryptionSection;
 use api::spec::buckets::is_outside_s3;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Uri, header};
 use s3s::dto::{PutObjectInput, TimestampFormat};
@@ -95,12 +94,6 @@ const SIGNATURE_PARAMETERS: [&str; 11] = [
     "user-agent",
 ];
 
-/// Returns whether the cluster itself encrypts all objects in its buckets.
-pub(super) fn is_encrypted_at_rest(options: &ApiOptions) -> bool {
-    matches!(options.buckets, BucketBackend::Folder(_))
-        && options.store.encryption != EncryptionSection::default()
-}
-
 /// Refuses or reports the members that the backend does not apply. `is_own_bucket` tells whether a
 /// bucket on the S3 server is known to belong to this cluster.
 pub(super) fn check(
@@ -158,7 +151,7 @@ fn is_cluster_owner(header_name: &str, value: &Value) -> bool {
 /// Returns whether local buckets apply a member. Fails if it names another owner.
 fn check_on_folder(options: &ApiOptions, header_name: &str, value: &Value) -> S3Result<bool> {
     match header_name {
-        ENCRYPTION_HEADER => Ok(is_encrypted_at_rest(options) && asks_for_plain_encryption(value)),
+        ENCRYPTION_HEADER => Ok(options.is_encrypted_at_rest() && asks_for_plain_encryption(value)),
         TAGGING_HEADER => Ok(true),
         _ => check_owner(header_name, value),
     }

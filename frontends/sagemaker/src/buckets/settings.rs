@@ -15,7 +15,7 @@ use store::Store;
 
 pub(super) use self::review::{Review, owner_grants, require_private_acl, tags_of_new_bucket};
 pub(super) use self::route::SettingsRoute;
-use super::store_bucket::store_to_s3_error;
+use super::conversions::store_to_s3_error;
 
 /// The store's folder for the settings of buckets.
 const SETTINGS_FOLDER: &str = "bucket-settings";

@@ -16,6 +16,7 @@ use store::objects::ContentStream;
 use store::{FileTree, ObjectInfo, Store, StoreError};
 
 use super::access::S3RequestContext;
+use super::conversions::{store_to_s3_error, to_s3_body};
 use super::layout::{is_strict, this_week};
 use super::listing::{select_bucket_page, shared_owner};
 use super::store_writes::{upload_receipts_folder, verify_and_store};
@@ -26,20 +27,6 @@ const MAX_PART_BYTES: u64 = 256 << 20;
 type S3Reply<T> = S3Result<S3Response<T>>;
 
 pub(super) struct StoreBucket(pub(super) Store);
-
-pub(super) fn store_to_s3_error(error: StoreError) -> S3Error {
-    match error {
-        _ if error.is_not_found() => s3_error!(NoSuchKey),
-        _ if error.is_retryable() => s3_error!(ServiceUnavailable, "{error}"),
-        // The CLI displays the message for this error code.
-        _ => s3_error!(AccessDenied, "{error}"),
-    }
-}
-
-/// Wraps a stream in an `s3s` body, which must be `Sync`.
-pub(super) fn to_s3_body(content: ContentStream) -> s3s::Body {
-    s3s::Body::http_body_unsync(axum::body::Body::from_stream(content))
-}
 
 fn to_content(body: Option<StreamingBlob>) -> ContentStream {
     let interrupted =

@@ -14,10 +14,10 @@ use serde_json::{Value, json};
 
 use super::entity::{Entity, LineageType, Link, arn_path};
 use super::run_artifacts::{self, RunArtifact};
-use super::{DEFAULT_PAGE_SIZE, automatic, created, find_entity, is_in_time_range, require_entity};
+use super::{DEFAULT_PAGE_SIZE, automatic, created, find_entity, require_entity};
 use crate::context::{ApiCaller, ApiContext};
 use crate::error::{ApiError, Result};
-use crate::values::{get_str, paginate_entries};
+use crate::values::{get_str, is_in_time_range, paginate_entries};
 
 fn record_name(source_path: &str, destination_path: &str) -> Result<Name> {
     created::hashed_name("link", &format!("{source_path} {destination_path}"))

@@ -6,10 +6,10 @@ use client::lineage::Direction;
 use serde_json::{Value, json};
 
 use super::entity::{Anchor, Entity, LineageType, Link};
-use super::{associations, automatic, created, find_entity, is_in_time_range, require_entity};
+use super::{associations, automatic, created, find_entity, require_entity};
 use crate::context::{ApiCaller, ApiContext};
 use crate::error::{ApiError, Result};
-use crate::values::{array_items, get_str, non_null_fields, paginate_entries};
+use crate::values::{array_items, get_str, is_in_time_range, non_null_fields, paginate_entries};
 
 const DEFAULT_DEPTH: u32 = 10;
 const MAX_ENTITIES: usize = 1_000;

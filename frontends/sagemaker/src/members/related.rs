@@ -5,6 +5,7 @@
 //! reported nothing.
 
 use api::ignored::IgnoredSetting;
+use coordinator_core::kinds::model::IGNORED_SETTINGS_PREFIX as MODEL_PREFIX;
 use coordinator_core::kinds::monitor::MonitorDefinition;
 use coordinator_core::kinds::pipeline::{PipelineStep, StepAction};
 use serde_json::Value;
@@ -16,8 +17,6 @@ use crate::error::Result;
 use crate::values::{get_str, to_record_name};
 use crate::{configs, endpoints, instances, models, pipelines};
 
-/// The start of the names of a model's settings, in the report of another resource.
-const MODEL_PREFIX: &str = "Model";
 /// The start of the names of the settings in a pipeline's definition.
 const DEFINITION_PREFIX: &str = "PipelineDefinition";
 

@@ -233,7 +233,7 @@ def prepare_table(
                 )
 
         if not table.unservable_reason:
-            split_columns.take_weight()
+            warnings += split_columns.take_weight()
         with attribute_errors(len(steps), "the result"):
             target = find_target(table)
             if table.unservable_reason or len(table.columns) < 2:

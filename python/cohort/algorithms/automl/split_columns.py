@@ -74,12 +74,12 @@ class SplitColumns:
             if step.get("group"):
                 self.group = self.carry(self.table.column(step["group"]))
 
-    def take_weight(self) -> None:
-        """Checks the weights, and removes them from the features. Rows with a weight of 0 are dropped."""
+    def take_weight(self) -> list[Settings]:
+        """Checks the weights, and removes them from the features. Returns a warning if a weight of 0 drops rows."""
         table = self.table
         name = self.weight_name
         if not name:
-            return
+            return []
         if not self.weight:
             raise unknown_name_error("weight column", name, table.source.columns)
         if name == table.target:
@@ -91,20 +91,25 @@ class SplitColumns:
             )
 
         sql = self.weight.sql
-        invalid_count, zero_count = table.db.one(
-            f"SELECT count_if({sql} IS NULL OR {sql} < 0 OR NOT isfinite({sql}::DOUBLE)), count_if({sql} = 0) "
-            f"FROM {table.sql}"
+        is_invalid = f"{sql} IS NULL OR {sql} < 0 OR NOT isfinite({sql}::DOUBLE)"
+        invalid_count, first_invalid, zero_count = table.db.one(
+            f"SELECT count_if({is_invalid}), min(place) FILTER ({is_invalid}), count_if({sql} = 0) FROM {table.sql}"
         )
         if invalid_count:
             raise InputError(
                 f"the weight {format_value(name)} is missing or negative in {format_count(invalid_count, 'row')}, "
-                "expected numbers from 0: correct or remove these rows"
+                f"first in data row {first_invalid + 1:,}, expected numbers from 0: correct or remove these rows"
             )
         if zero_count == table.rows:
             raise InputError(f"the weight {format_value(name)} is 0 in all rows")
+
+        warnings: list[Settings] = []
         if zero_count:
             table.filter_rows(f"{sql} > 0")
+            message = f"the weight {format_value(name)} is 0 in {format_count(zero_count, 'row')}: these rows are dropped"
+            warnings.append({"column": "", "kind": "weight", "message": message})
         table.show({other: it for other, it in table.columns.items() if other != name})
+        return warnings
 
     def context_sql(self) -> dict[str, str]:
         """Returns the SQL for each entry of `LabeledRows.context`."""

@@ -116,7 +116,7 @@ def find_positive_class(target: Target, classes: list[Any] | None, text: str) ->
         if isinstance(label, str):
             return label.casefold() == text.strip().casefold()
         try:
-            return bool(label == float(text))
+            return bool(label == float(text.replace(",", ".")))
         except ValueError:
             return False
 

@@ -106,9 +106,13 @@ impl OutputFolder {
 
     /// Returns whether the folder's existing pipeline deploys the model.
     pub(super) fn deploys(&self) -> bool {
-        let text = fs::read_to_string(self.file_path(PIPELINE_FILE)).unwrap_or_default();
-        let pipeline = text.parse::<toml::Table>().unwrap_or_default();
-        pipeline.get("steps").and_then(|steps| steps.get("deploy")).is_some()
+        self.existing_step("deploy").is_some()
+    }
+
+    fn existing_step(&self, name: &str) -> Option<toml::Value> {
+        let text = fs::read_to_string(self.file_path(PIPELINE_FILE)).ok()?;
+        let pipeline = text.parse::<toml::Table>().ok()?;
+        pipeline.get("steps")?.get(name).cloned()
     }
 
     /// Fails if the file exists and differs from what `cluster train` last wrote.
@@ -159,6 +163,10 @@ fn checksum(bytes: &[u8]) -> String {
     api::hex(Sha256::digest(bytes))
 }
 
+/// The keys of the `train` step that decide what the model predicts or how it is scored.
+const MODEL_OPTIONS: [&str; 7] =
+    ["problem", "metric", "positive", "weight", "horizon", "known", "test"];
+
 /// The inputs from which pipeline.toml is generated.
 pub(super) struct PipelineTemplate<'a> {
     pub(super) name: &'a Name,
@@ -205,6 +213,20 @@ impl PipelineTemplate<'_> {
         text += &training_pipeline.numeric_parameters_toml();
         text += &training_pipeline.steps_toml(&self.train_step_keys());
         text
+    }
+
+    /// Returns the options that change the model, and that only the folder's existing pipeline sets.
+    pub(super) fn dropped_options(&self) -> Vec<&'static str> {
+        let existing_step = self.folder.existing_step("train");
+        let Some(existing_keys) = existing_step.as_ref().and_then(|step| step.get("train")) else {
+            return Vec::new();
+        };
+
+        let new_keys = self.train_step_keys();
+        let is_dropped = |option: &&str| {
+            existing_keys.get(option).is_some() && new_keys.iter().all(|(key, _)| key != option)
+        };
+        MODEL_OPTIONS.into_iter().filter(is_dropped).collect()
     }
 
     pub(super) fn builder(&self) -> TrainingPipeline<'_> {

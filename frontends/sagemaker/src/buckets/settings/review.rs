@@ -15,7 +15,6 @@ use s3s::xml::{Deserialize, Deserializer, Serialize, Serializer};
 use s3s::{Body, S3Error, S3Request, S3Result, s3_error};
 use store::BucketBackend;
 
-use crate::buckets::members::is_encrypted_at_rest;
 use crate::buckets::tags::{self, MAX_BUCKET_TAGS};
 use crate::context::{AWS_ACCOUNT_ID, ApiOptions};
 
@@ -43,7 +42,7 @@ impl<'a> Review<'a> {
         Self {
             headers: &request.headers,
             body,
-            is_encrypted_at_rest: is_encrypted_at_rest(options),
+            is_encrypted_at_rest: options.is_encrypted_at_rest(),
             requires_tls,
         }
     }

@@ -70,8 +70,8 @@ class Served(table.Served):
         valid_rows = [row for row in rows if None not in row[-2:] and math.isfinite(float(row[-1]))]
         if not valid_rows:
             raise InputError(
-                f"no row has both {format_value(time)} and {format_value(target)}: send the known history, "
-                "and the response contains the steps that follow it"
+                f"no row has both {format_value(time)} and {format_value(target)}: send the known history, at "
+                "least the latest row of each series, and the response contains the steps that follow it"
             )
         # With known columns, rows without a target carry the future values.
         used_rows = (
