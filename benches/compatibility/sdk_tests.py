@@ -117,6 +117,8 @@ class Runner:
             "AWS_CONFIG_FILE": os.devnull,
             "AWS_SHARED_CREDENTIALS_FILE": os.devnull,
             "AWS_EC2_METADATA_DISABLED": "true",
+            # A remote function needs the client's version of Python on the worker.
+            "PATH": f"{environment['PATH']}:{Path(self.args.python).resolve().parent}",
         }
         if SUBMIT_ONLY_FOLDER not in file:
             environment |= self.proxy_variables

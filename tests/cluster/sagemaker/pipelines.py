@@ -215,6 +215,10 @@ same(
     {"Fail": {"ErrorMessage": "only 0.125"}},
 )
 
+executions = sagemaker.list_pipeline_executions(PipelineName="Ship")["PipelineExecutionSummaries"]
+reason = executions[0]["PipelineExecutionFailureReason"]
+assert reason.startswith("Step failure: One or multiple steps") and "only 0.125" in reason, reason
+
 last_run = start("0.75")
 wait_for_callback_token(last_run)
 refused("running executions", sagemaker.delete_pipeline, PipelineName="Ship")

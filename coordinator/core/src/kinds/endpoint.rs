@@ -54,6 +54,13 @@ impl Kind for Endpoint {
     ];
     const HOOKS: &'static KindHooks = &KindHooks {
         needs_budget: true,
+        served_models: |endpoint| {
+            let Ok(EndpointSpec { deployment, .. }) = api::json::convert(&endpoint.spec) else {
+                return Vec::new();
+            };
+            let variants = deployment.variants.iter().chain(&deployment.shadow);
+            variants.map(|variant| variant.model.to_string()).collect()
+        },
         on_reconciled: serving_periods::record_serving_periods,
         on_removed: |decision, records, endpoint, _| {
             super::team::bind_endpoint_keys_to_project(decision, records, endpoint)

@@ -40,6 +40,8 @@ pub struct KindHooks {
     /// Returns the templates of workloads that the record starts only after its first reconcile, so
     /// that a request can be rejected if no worker can run them.
     pub(crate) workload_templates: fn(&AnyRecord) -> Vec<WorkloadSpec>,
+    /// Returns the models that the record serves, and whose ignored settings it therefore reports.
+    pub(crate) served_models: fn(&AnyRecord) -> Vec<String>,
     /// Called after a request is admitted.
     pub(crate) on_applied: fn(&mut DecisionBuilder, &Records, AdmittedRequest<'_>) -> HookResult,
     /// Called with the old and new status when the named record's status changes. If the hook
@@ -87,6 +89,7 @@ impl KindHooks {
         sees_spending: false,
         references: |record| Cow::Borrowed(&record.spec),
         workload_templates: |_| Vec::new(),
+        served_models: |_| Vec::new(),
         on_applied: |_, _, _| Ok(()),
         on_reconciled: |_, _, _, _, _| (),
         check_unused: |_, _| Ok(()),

@@ -250,8 +250,13 @@ impl Kind for Transform {
         "A batch transform runs a model on every record in a set of files.",
         "cluster transform MODEL --data rows.csv --output scores.csv",
     ];
-    const HOOKS: &'static KindHooks =
-        &KindHooks { find_model_dependent: transform_using, ..KindHooks::NONE };
+    const HOOKS: &'static KindHooks = &KindHooks {
+        find_model_dependent: transform_using,
+        served_models: |transform| {
+            Vec::from_iter(transform.spec["model"].as_str().map(str::to_owned))
+        },
+        ..KindHooks::NONE
+    };
     type Spec = TransformSpec;
     type Status = TransformStatus;
 

@@ -3,17 +3,14 @@
 
 use api::ids::Rank;
 use api::ignored::{self, IgnoredSetting};
-use api::json::convert;
 use api::records::{AnyRecord, Placement};
 
 use super::index::Workload;
-use crate::kinds::endpoint::{Endpoint, EndpointSpec};
 use crate::kinds::model::IGNORED_SETTINGS_PREFIX;
-use crate::kinds::transform::{Transform, TransformSpec};
-use crate::kinds::{Kind, model};
+use crate::kinds::{self, model};
 use crate::records::Records;
 
-/// If an endpoint or a transform gets other models, replaces the earlier models' ignored settings
+/// If a record serves other models than before, replaces the earlier models' ignored settings
 /// with theirs. Returns the settings of the models that the record did not have before.
 pub(super) fn inherit_from_models(
     records: &Records,
@@ -21,8 +18,9 @@ pub(super) fn inherit_from_models(
     record: &mut AnyRecord,
     previous: Option<&AnyRecord>,
 ) -> Vec<IgnoredSetting> {
-    let models = served_models(kind, record);
-    let previous_models = previous.map(|it| served_models(kind, it)).unwrap_or_default();
+    let served_models = kinds::hooks_for(kind).served_models;
+    let models = served_models(record);
+    let previous_models = previous.map(served_models).unwrap_or_default();
     if models == previous_models {
         return Vec::new();
     }
@@ -45,22 +43,6 @@ pub(super) fn inherit_from_models(
 
     record.ignored_settings = ignored::merge(settings);
     new_settings
-}
-
-/// Returns the models that an endpoint or a transform serves. Other kinds have none.
-fn served_models(kind: &str, record: &AnyRecord) -> Vec<String> {
-    if kind == Endpoint::NAME
-        && let Ok(EndpointSpec { deployment, .. }) = convert(&record.spec)
-    {
-        let variants = deployment.variants.iter().chain(&deployment.shadow);
-        return variants.map(|variant| variant.model.to_string()).collect();
-    }
-    if kind == Transform::NAME
-        && let Ok(TransformSpec { model, .. }) = convert(&record.spec)
-    {
-        return vec![model];
-    }
-    Vec::new()
 }
 
 impl Workload {

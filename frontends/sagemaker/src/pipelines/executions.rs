@@ -8,6 +8,7 @@ use client::{ClientError, Optional};
 use coordinator_core::kinds::RecordOf;
 use coordinator_core::kinds::pipeline::{
     KIND_PIPELINE_RUN, PipelineCopy, PipelineRun, PipelineRunSpec, PipelineSpec, RunContext,
+    StepState,
 };
 use serde_json::{Map, Value, json};
 use sha2::{Digest, Sha256};
@@ -245,8 +246,18 @@ fn summarize_execution(
         "PipelineExecutionStatus": execution_status(run),
         DISPLAY_FIELDS[0]: stored_fields[DISPLAY_FIELDS[0]].as_str().unwrap_or(&default_name),
         DISPLAY_FIELDS[1]: stored_fields[DISPLAY_FIELDS[1]],
-        reason_field: (run.status.phase == Phase::Failed).then(|| jobs::truncate_failure_reason(&run.status.reason)),
+        reason_field: (run.status.phase == Phase::Failed).then(|| failure_reason(run)),
     }))
+}
+
+/// Starts with SageMaker's wording if a step has failed, because programs look for it.
+fn failure_reason(run: &RunRecord) -> String {
+    let reason = &run.status.reason;
+    if run.status.steps.values().any(|step| step.state == StepState::Failed) {
+        let reason = format!("Step failure: One or multiple steps failed. ({reason})");
+        return jobs::truncate_failure_reason(&reason);
+    }
+    jobs::truncate_failure_reason(reason)
 }
 
 async fn describe_execution(

@@ -91,14 +91,8 @@ pub(super) async fn list_steps(
         }
     }
 
-    // A failed check has no properties, but its metadata must still point to the violations.
-    for status in statuses.values_mut().filter(|status| status.properties.is_null()) {
-        if let Some(record) = status.record.as_ref().filter(|it| it.kind == "analysis") {
-            status.properties = checks::describe_check(api, &record.id).await.unwrap_or_default();
-            if let Ok(Some(violation)) = checks::describe_violation(api, &record.id).await {
-                status.reason = format!("{violation} ({})", status.reason);
-            }
-        }
+    for status in statuses.values_mut() {
+        describe_check_result(api, status).await;
     }
 
     let entries = statuses.iter().filter_map(|(name, status)| {
@@ -148,6 +142,29 @@ fn step_status(run: &RunRecord, state: StepState) -> Option<&'static str> {
             executions::execution_status(run)
         }
     })
+}
+
+/// Makes a check step's status point to a violation report only if the check found violations.
+async fn describe_check_result(api: &ApiContext, status: &mut StepStatus) {
+    let Some(analysis) = status.record.as_ref().filter(|it| it.kind == "analysis") else { return };
+
+    // A failed check has no properties.
+    let lacks_properties = status.properties.is_null();
+    if lacks_properties {
+        status.properties = checks::describe_check(api, &analysis.id).await.unwrap_or_default();
+    }
+
+    match checks::describe_violation(api, &analysis.id).await {
+        Ok(Some(violation)) if lacks_properties => {
+            status.reason = format!("{violation} ({})", status.reason);
+        }
+        Ok(None) => {
+            if let Some(properties) = status.properties.as_object_mut() {
+                properties.remove("ViolationReport");
+            }
+        }
+        _ => {}
+    }
 }
 
 fn build_metadata(
