@@ -275,7 +275,8 @@ async fn attribute(
     };
     let scores = model.predict(count, record_at, |prediction| explainer.scores(prediction)).await?;
     if let Some(other) = scores.iter().find(|other| other.len() != record_scores.len()) {
-        let (expected, found) = (record_scores.len(), other.len());
+        let expected = record_scores.len();
+        let found = other.len();
         return Err(format!("one prediction has {expected} scores, and another has {found}").into());
     }
 

@@ -3,7 +3,7 @@
 use api::spec::transform::BatchConfig;
 use serde::de::IgnoredAny;
 
-/// What a piece of output looks like.
+/// The format of a transform's output.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum OutputFormat {
     /// One JSON document, which may span several lines.

@@ -39,7 +39,7 @@ enum Unset {
     Document(&'static str),
 }
 
-/// What happens to a change if the bucket is on an S3 server.
+/// The rule for forwarding a changed setting when the bucket is on an S3 server.
 #[derive(Clone, Copy)]
 pub(super) enum ServerChange {
     Forwarded,
@@ -80,7 +80,7 @@ const ENCRYPTION: Setting = Setting {
     on_server: ServerChange::ForwardedForAdministrators,
 };
 
-/// What an encrypted store reports for a bucket without an encryption setting.
+/// The response to `GetBucketEncryption` if the store is encrypted and the bucket has no setting.
 const DEFAULT_ENCRYPTION: &str = "<ServerSideEncryptionConfiguration><Rule>\
     <ApplyServerSideEncryptionByDefault><SSEAlgorithm>AES256</SSEAlgorithm>\
     </ApplyServerSideEncryptionByDefault></Rule></ServerSideEncryptionConfiguration>";
