@@ -30,6 +30,11 @@ pub fn is_missing_folder_reason(reason: &str) -> bool {
     reason.starts_with(MISSING_FOLDER_PREFIX)
 }
 
+/// Returns whether `message` is an earlier leader's rejection of a request with ignored settings.
+pub fn rejects_ignored_settings(message: &str) -> bool {
+    message.contains("unknown field `ignored_settings`")
+}
+
 /// Parses `row N: PROBLEM`, the message of a gRPC status that has no structured details.
 pub(super) fn parse_row_error(message: &str) -> Option<RowError> {
     let (row, problem) = message.strip_prefix("row ")?.split_once(": ")?;

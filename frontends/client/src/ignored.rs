@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use api::ignored::IgnoredSettingsChange;
 use api::protocol::command::Command;
+use api::protocol::legacy_text;
 
 use crate::client::ClusterClient;
 use crate::error::ClientError;
@@ -47,7 +48,7 @@ impl IgnoredSettingsReport {
 /// release that does not know them. A request must not fail during an upgrade because of a report.
 pub(crate) fn for_earlier_leader(command: &Command, error: &ClientError) -> Option<Command> {
     let Command::Apply(apply) = command else { return None };
-    if !error.to_string().contains("unknown field `ignored_settings`") {
+    if !legacy_text::rejects_ignored_settings(&error.to_string()) {
         return None;
     }
 

@@ -103,6 +103,7 @@ pub(super) async fn list_steps(
             let id = status.from_run.as_ref().filter(|_| status.state == state)?;
             Some(json!({ "SourcePipelineExecutionArn": executions::execution_arn(caller, pipeline, id) }))
         };
+        let has_failure_reason = status.state == StepState::Failed && !status.reason.is_empty();
         let fields = non_null_fields(json!({
             "StepName": name,
             "StepDisplayName": Some(&step.title).filter(|it| !it.is_empty()),
@@ -111,7 +112,7 @@ pub(super) async fn list_steps(
             "StartTime": to_epoch_seconds(started_ms),
             "EndTime": status.ended_ms.map(to_epoch_seconds),
             "AttemptCount": status.attempts,
-            "FailureReason": (status.state == StepState::Failed).then(|| jobs::truncate_failure_reason(&status.reason)),
+            "FailureReason": has_failure_reason.then(|| jobs::truncate_failure_reason(&status.reason)),
             "CacheHitResult": source_execution(StepState::Cached),
             "SelectiveExecutionResult": source_execution(StepState::Reused),
             "Metadata": build_metadata(caller, pipeline_snapshot, step, status),
