@@ -1,6 +1,8 @@
 """A pytest plugin for sdk_tests.py. It runs in the SDK's environment, and records each test's result at once."""
 
 import collections
+import contextlib
+import importlib
 import json
 import os
 import re
@@ -36,6 +38,10 @@ def pytest_sessionstart() -> None:
 
 def pytest_collection_finish(session: pytest.Session) -> None:
     remaining_cases.update(function_name(item.nodeid) for item in session.items)
+
+    # Some files of version 2 rely on another file to import this module, but here each file runs alone.
+    with contextlib.suppress(ImportError):
+        importlib.import_module("tests.integ.timeout")
 
 
 def pytest_runtest_logreport(report: pytest.TestReport) -> None:

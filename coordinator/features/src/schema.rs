@@ -5,7 +5,7 @@ use coordinator_core::kinds::feature_group::{
     self, Feature, FeatureGroupRecord, FeatureValues, MAX_TTL_SECONDS, RecordDeletion, TargetStore,
     WriteBatch,
 };
-use serde_json::{Value, json};
+use serde_json::{Number, Value, json};
 
 use crate::error::{FeatureStoreError, Result};
 use crate::journal::{FeatureRecord, RequestDigest};
@@ -15,6 +15,8 @@ use crate::values::{coerce_value, display_value, is_canonical, parse_event_time_
 /// SageMaker's limits.
 const MAX_RECORD_BYTES: usize = 350 << 10;
 const MAX_ID_BYTES: usize = 2 << 10;
+/// From here on, different whole numbers are the same 64-bit float.
+const MAX_FLOAT_ID: f64 = (1_u64 << f64::MANTISSA_DIGITS) as f64;
 /// The start of a serialized [`WriteBatch`].
 const WRITES_JSON_PREFIX: &[u8] = br#"{"put":["#;
 
@@ -90,6 +92,9 @@ impl GroupSchema {
         let name = &self.group.spec.identifier;
         let id = match self.coerce_feature(name, value)? {
             Value::String(text) => text,
+            Value::Number(number) if number.is_f64() => {
+                float_id(&number).map_err(|reason| invalid_feature_error(name, &reason))?
+            }
             number => number.to_string(),
         };
         if !(1..=MAX_ID_BYTES).contains(&id.len()) {
@@ -332,9 +337,40 @@ pub(crate) fn with_row_number(
     }
 }
 
+/// Returns the string for an id of the type float, such as `7.0`.
+fn float_id(number: &Number) -> Result<String, String> {
+    let id = number.as_f64().unwrap_or_default();
+    if id.abs() >= MAX_FLOAT_ID {
+        return Err(format!(
+            "found {number}, expected an id below 2^53, because larger floats merge different ids: \
+             use a group with string ids"
+        ));
+    }
+
+    // Adding zero turns -0.0 into 0.0.
+    Ok(json!(id + 0.0).to_string())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_float_id_has_one_spelling_and_never_merges_with_another() {
+        let features = json!([{ "name": "t", "type": "float" }, { "name": "id", "type": "float" }]);
+        let spec = json!({ "identifier": "id", "event_time": "t", "features": features });
+        let group =
+            json!({ "id": "g", "name": "g", "spec": spec, "status": {}, "desired": "running" });
+        let schema = GroupSchema::new(0, serde_json::from_value(group).expect("a group"));
+        let id = |value: Value| schema.canonical_id(value).ok();
+
+        for spelling in [json!(10), json!(10.0), json!("10"), json!("10.0"), json!("1e1")] {
+            assert_eq!(id(spelling).as_deref(), Some("10.0"));
+        }
+        assert_eq!(id(json!("-0.0")).as_deref(), Some("0.0"));
+        assert_eq!(id(json!("9007199254740991")).as_deref(), Some("9007199254740991.0"));
+        assert_eq!(id(json!("9007199254740993")), None);
+    }
 
     #[test]
     fn request_digest_matches_earlier_releases() {

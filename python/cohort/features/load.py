@@ -101,7 +101,7 @@ def run(job: Job) -> None:
             "name": feature_name,
             "type": inferred_type,
         }
-        if name == id_column and feature["type"] == "float":
+        if name == id_column and feature["type"] == "float" and task["is_new"]:
             raise InputError(
                 f"the ids in {format_value(id_column)} are not integers: add --feature {feature_name}:string"
             )

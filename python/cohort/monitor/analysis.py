@@ -111,7 +111,7 @@ def read(
     """
     source = job.source()
     if not source.exists() and "dataset_uri" in config:
-        source = datasets.local_path(job, config["dataset_uri"])
+        source = datasets.local_dataset(job, config["dataset_uri"])
     files = list_data_files(source)
     data_format = datasets.format_of(job, files)
 
@@ -249,7 +249,7 @@ def join_dataset(
     job: Job, table: Table, uri: str, headers: Sequence[str] | None, key: str | None
 ) -> tuple[Table, Table]:
     """Joins another file to the table. Returns the result and the added columns."""
-    source = datasets.local_path(job, uri)
+    source = datasets.local_dataset(job, uri)
     other_table = datasets.read(
         job, source, DatasetFormat("", False if headers else None), rest="text"
     )

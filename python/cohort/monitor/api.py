@@ -7,6 +7,7 @@ import json
 import time
 from collections.abc import Mapping
 from urllib.parse import quote, urlsplit
+from xml.etree import ElementTree
 
 from ..files import InputError, format_value
 from .job import Json
@@ -70,6 +71,26 @@ class SageMakerClient:
             return self.post(description, "GetOutsideObject", {"Uri": uri})
         return self.send(description, "s3", "/" + quote(uri.removeprefix("s3://")), {}, None)[0]
 
+    def list_folder(self, uri: str) -> list[str]:
+        """Returns the paths of the objects below an `s3://` URI, relative to it."""
+        bucket, _, key = uri.removeprefix("s3://").partition("/")
+        prefix = key.rstrip("/") + "/" if key else ""
+        description = f"the listing of {format_value(uri, 200)}"
+
+        paths = list[str]()
+        continuation = ""
+        while True:
+            # A signed query has its parameters in alphabetical order.
+            query = f"{continuation}list-type=2&prefix={quote(prefix, safe='')}"
+            content, _ = self.send(description, "s3", f"/{quote(bucket)}?{query}", {}, None)
+            page = ElementTree.fromstring(content)
+            keys = (it.text or "" for it in page.iterfind("{*}Contents/{*}Key"))
+            paths += (it.removeprefix(prefix) for it in keys if not it.endswith("/"))
+
+            if not (token := page.findtext("{*}NextContinuationToken")):
+                return paths
+            continuation = f"continuation-token={quote(token, safe='')}&"
+
     def send(
         self, description: str, service: str, path: str, headers: dict[str, str], body: bytes | None
     ) -> tuple[bytes, str]:
@@ -124,8 +145,9 @@ class SageMakerClient:
 
         names = sorted(headers)
         lines = [f"{name}:{' '.join(headers[name].split())}" for name in names]
+        resource, _, query = path.partition("?")
         canonical_request = "\n".join(
-            [method, path, "", *lines, "", ";".join(names), digest.hexdigest()]
+            [method, resource, query, *lines, "", ";".join(names), digest.hexdigest()]
         )
         scope = [now[:8], self.settings.get("AWS_REGION", "us-east-1"), service, "aws4_request"]
         request_hash = hashlib.sha256(canonical_request.encode()).hexdigest()

@@ -25,7 +25,7 @@ from ..files import (
     open_decompressed,
 )
 from . import payloads
-from .api import SageMakerClient
+from .api import ApiError, SageMakerClient
 from .job import Job, Json
 from .payloads import Row
 from .tables import Cell, Table, literal, sql_path_list
@@ -82,6 +82,32 @@ def local_path(job: Job, uri: str, is_required: bool = True) -> Path:
     with closing(SageMakerClient(job.settings, is_required)) as api:
         file.write_bytes(api.download(uri))
     return file
+
+
+def local_dataset(job: Job, uri: str) -> Path:
+    """Is like `local_path`, but an `s3://` URI may also be a folder, as in Clarify."""
+    try:
+        return local_path(job, uri)
+    except ApiError as download_error:
+        if not uri.startswith("s3://"):
+            raise
+
+        with closing(SageMakerClient(job.settings)) as api:
+            try:
+                paths = api.list_folder(uri)
+            except ApiError:
+                paths = []
+            if not paths:
+                raise download_error from None
+
+            folder = job.database.new_file("dataset")
+            for path in paths:
+                file = folder / path
+                if not file.resolve().is_relative_to(folder.resolve()):
+                    raise InputError(f"{format_value(path)} leads out of {uri}") from None
+                file.parent.mkdir(parents=True, exist_ok=True)
+                file.write_bytes(api.download(f"{uri.rstrip('/')}/{path}"))
+            return folder
 
 
 def positional_names(width: int) -> list[str]:

@@ -6,6 +6,7 @@ import itertools
 import json
 import threading
 from pathlib import Path
+from urllib.parse import parse_qsl
 
 import pytest
 
@@ -97,6 +98,19 @@ def work(tmp_path):
     return MonitorWorkspace(tmp_path)
 
 
+def list_one_object(bucket, query):
+    """Answers ListObjectsV2 with pages of one key."""
+    parameters = dict(parse_qsl(query))
+    files = Path(bucket, parameters["prefix"]).glob("*")
+    keys = sorted(str(file.relative_to(bucket)) for file in files)
+    keys = [key for key in keys if key > parameters.get("continuation-token", "")]
+
+    entries = [f"<Contents><Key>{key}</Key></Contents>" for key in keys[:1]]
+    if len(keys) > 1:
+        entries.append(f"<NextContinuationToken>{keys[0]}</NextContinuationToken>")
+    return f"<ListBucketResult>{''.join(entries)}</ListBucketResult>"
+
+
 @pytest.fixture
 def server():
     """A mock SageMaker API with one endpoint, which responds with `server.model(body)`.
@@ -109,8 +123,10 @@ def server():
         def do_GET(self):
             if self.path.endswith("/layout"):
                 response = mock_server.layout and json.dumps(mock_server.layout)
+            elif "?" in self.path:
+                response = list_one_object(*self.path.split("?"))
             else:
-                response = (file := Path(self.path)).exists() and file.read_text()
+                response = (file := Path(self.path)).is_file() and file.read_text()
 
             self.send_response(200 if response else 404)
             self.end_headers()

@@ -34,6 +34,26 @@ def linear_model(*weights):
     )
 
 
+def test_facets_can_come_from_a_folder_in_a_bucket(work, server):
+    people = make_people(0, 200)
+    config = BIAS_CONFIG | {"methods": {"pre_training_bias": {"methods": "all"}}}
+    expected = work.run(clarify, work.csv(people), analysis_config=config)["analysis"]
+
+    folder = work.folder / "facets"
+    folder.mkdir()
+    for index, part in enumerate(np.split(people.pop("sex"), 2)):
+        (folder / f"{index}.csv").write_text("".join(f"{it}\n" for it in part))
+
+    def analyze(path):
+        joined = config | {"facet_dataset_uri": f"s3:/{path}", "facet_headers": ["sex"]}
+        data = work.csv(people)
+        return work.run(clarify, data, analysis_config=joined, AWS_ENDPOINT_URL=server.url)
+
+    metrics = "pre_training_bias_metrics"
+    assert analyze(folder)["analysis"][metrics] == expected[metrics]
+    assert "status 404" in analyze(work.folder / "missing").message
+
+
 def test_bias_metrics(work):
     # By facet: true negatives, false positives, false negatives and true positives.
     confusion_counts = {0: [30, 2, 4, 4], 1: [20, 10, 5, 25]}

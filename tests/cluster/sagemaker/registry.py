@@ -86,6 +86,11 @@ sagemaker.update_endpoint(EndpointName="web", EndpointConfigName="two")
 same(invoke_endpoint(), b"two!")
 same([entry["serving"] for entry in cluster("models", "churn")], [[], ["web"]])
 
+card = {"ModelCardContent": "{}", "ModelCardStatus": "PendingReview"}
+for name, value in card.items():
+    sagemaker.update_model_package(ModelPackageArn=second_arn, ModelCard={name: value})
+same(sagemaker.describe_model_package(ModelPackageName=second_arn)["ModelCard"], card)
+
 sagemaker.update_model_package(ModelPackageArn=second_arn, ModelApprovalStatus="Rejected")
 same((list_versions(), list_versions(ModelApprovalStatus="Approved")), ([2, 1], [1]))
 cluster("rollback", "web")

@@ -333,10 +333,6 @@ fn validate_group(group: &FeatureGroupRecord) -> Result<(), String> {
         if role_feature.collection.is_some() {
             return Err(format!("the {role} {} is a collection: expected one value", quoted(name)));
         }
-        if role == "identifier" && role_feature.kind == FeatureType::Float {
-            let name = quoted(name);
-            return Err(format!("the identifier {name} is a float: expected string or integer"));
-        }
     }
     if spec.identifier == spec.event_time {
         return Err("the identifier and the event time must be different features".into());

@@ -1,6 +1,6 @@
 //! Lists an execution's steps and completes its callback steps.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use api::records::RecordRef;
 use api::spec::command::KIND_COMMAND;
@@ -95,6 +95,7 @@ pub(super) async fn list_steps(
         describe_check_result(api, status).await;
     }
 
+    let end_times = statuses.values().filter_map(|status| status.ended_ms).collect();
     let entries = statuses.iter().filter_map(|(name, status)| {
         // A step that runs once per list element has statuses named `NAME[INDEX]`.
         let (step, index): (&PipelineStep, u32) = *steps_by_name.get(name.split('[').next()?)?;
@@ -109,7 +110,7 @@ pub(super) async fn list_steps(
             "StepDisplayName": Some(&step.title).filter(|it| !it.is_empty()),
             "StepDescription": Some(&step.description).filter(|it| !it.is_empty()),
             "StepStatus": step_status(run, status.state)?,
-            "StartTime": to_epoch_seconds(started_ms),
+            "StartTime": to_epoch_seconds(reported_start_ms(status, started_ms, &end_times)),
             "EndTime": status.ended_ms.map(to_epoch_seconds),
             "AttemptCount": status.attempts,
             "FailureReason": has_failure_reason.then(|| jobs::truncate_failure_reason(&status.reason)),
@@ -131,6 +132,14 @@ pub(super) async fn list_steps(
         is_ascending,
         page_size,
     )
+}
+
+/// Programs read the order of steps from their times, but the leader starts a step in the same
+/// millisecond in which it sees the previous one end. So such a step is reported as starting in
+/// the next millisecond.
+fn reported_start_ms(status: &StepStatus, started_ms: u64, end_times: &BTreeSet<u64>) -> u64 {
+    let has_ended_at_once = status.ended_ms == Some(started_ms);
+    started_ms + u64::from(end_times.contains(&started_ms) && !has_ended_at_once)
 }
 
 fn step_status(run: &RunRecord, state: StepState) -> Option<&'static str> {
@@ -226,4 +235,23 @@ fn resource_metadata(caller: &ApiCaller, operation: &str, record: &RecordRef) ->
         }
     };
     Some(json!({ field: { "Arn": caller.arn(arn_type, &name) } }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_step_starts_after_the_previous_one_and_not_after_its_own_end() {
+        let end_times = BTreeSet::from([100, 200]);
+        let start = |started_ms, ended_ms| {
+            let status = StepStatus { ended_ms, ..StepStatus::default() };
+            reported_start_ms(&status, started_ms, &end_times)
+        };
+
+        assert_eq!(start(50, Some(100)), 50);
+        assert_eq!(start(100, Some(200)), 101);
+        assert_eq!(start(200, None), 201);
+        assert_eq!(start(200, Some(200)), 200);
+    }
 }

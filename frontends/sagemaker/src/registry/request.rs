@@ -20,6 +20,7 @@ use crate::{hosting, models};
 pub(super) const DETAIL_PREFIX: &str = "sagemaker:";
 pub(super) const CLIENT_TOKEN_FIELD: &str = "ClientToken";
 const INFERENCE_SPEC_FIELD: &str = "InferenceSpecification";
+const CARD_FIELD: &str = "ModelCard";
 const ADDITIONAL_SPECS_FIELD: &str = "AdditionalInferenceSpecifications";
 /// The fields that map to registry concepts and are therefore not stored in `details`.
 const TRANSLATED_FIELDS: [&str; 9] = [
@@ -87,6 +88,13 @@ pub(super) async fn build_update(
     edit.details.remove(&format!("{DETAIL_PREFIX}{CLIENT_TOKEN_FIELD}"));
     if !edit.reason.is_empty() {
         edit.approval.get_or_insert(model::approval(version));
+    }
+
+    // The SDK updates a card's content and its status in separate requests.
+    if let Some(changes) = request[CARD_FIELD].as_object() {
+        let mut card = stored_field(version, CARD_FIELD).as_object().cloned().unwrap_or_default();
+        card.extend(changes.clone());
+        edit.details.insert(format!("{DETAIL_PREFIX}{CARD_FIELD}"), card.into());
     }
 
     if let Some(new_specs) = request["AdditionalInferenceSpecificationsToAdd"].as_array() {

@@ -138,6 +138,28 @@ impl LinearTrainer {
         Ok(StepOutcome { metrics: Metrics::from_iter(loss.is_finite().then_some(metric)), ..step })
     }
 
+    /// Scores at most `max_rows` rows. Each row has every candidate's score, and then its label.
+    fn score_calibration_rows(
+        &self,
+        scorer: &LinearScorer<'_>,
+        lanes: &mut LaneExecutor<'_>,
+        max_rows: u64,
+    ) -> Result<Vec<f32>, LearnError> {
+        let (_, table) = self.evaluation_table();
+        let sample = RowSample::new(table.partition_rows(), max_rows);
+        let lane_results = lanes.gather(|lane| {
+            let mut scores_and_labels = Vec::new();
+            for row_indices in sample.row_chunks(lane, 0..sample.rows, self.rows_per_read()) {
+                let (mut rows, scores) = scorer.read_and_score(table, &row_indices)?;
+                for (scores, label) in scores.chunks(self.candidates.len()).zip(rows.labels()) {
+                    scores_and_labels.extend(scores.iter().chain([&*label]));
+                }
+            }
+            Ok::<Vec<f32>, _>(scores_and_labels)
+        })?;
+        Ok(lane_results.concat())
+    }
+
     /// Returns each candidate's best threshold and that threshold's score.
     fn choose_thresholds(
         &self,
@@ -145,7 +167,7 @@ impl LinearTrainer {
         lanes: &mut LaneExecutor<'_>,
     ) -> Result<Vec<(f32, f64)>, LearnError> {
         let settings = &self.settings;
-        let (name, table) = self.evaluation_table();
+        let (name, _) = self.evaluation_table();
         let candidate_count = self.candidates.len();
         let criterion = settings.binary_classifier_model_selection_criteria;
         if self.data.task != PredictionTask::Binary || criterion == SelectionCriterion::LossFunction
@@ -153,31 +175,26 @@ impl LinearTrainer {
             return Ok(vec![(0.0, 0.0); candidate_count]);
         }
 
-        let max_rows =
-            settings.num_calibration_samples.min(MAX_CALIBRATION_SCORES / candidate_count as u64);
-        let sample = RowSample::new(table.partition_rows(), max_rows);
-        let lane_results = lanes.gather(|lane| {
-            let mut scores_and_labels = Vec::new();
-            for row_indices in sample.row_chunks(lane, 0..sample.rows, self.rows_per_read()) {
-                let (mut rows, scores) = scorer.read_and_score(table, &row_indices)?;
-                for (scores, label) in scores.chunks(candidate_count).zip(rows.labels()) {
-                    scores_and_labels.extend(scores.iter().chain([&*label]));
-                }
-            }
-            Ok::<Vec<f32>, _>(scores_and_labels)
-        })?;
-
-        let rows = || {
-            lane_results
-                .iter()
-                .flat_map(|scores_and_labels| scores_and_labels.chunks(candidate_count + 1))
+        let has_one_class = |scored_rows: &[f32]| {
+            let labels = || scored_rows.chunks(candidate_count + 1).map(|row| row[candidate_count]);
+            [0.0, 1.0].into_iter().any(|class| labels().all(|label| label == class))
         };
-        if [0.0, 1.0].into_iter().any(|label| rows().all(|row| row[candidate_count] == label)) {
+
+        let row_limit = MAX_CALIBRATION_SCORES / candidate_count as u64;
+        let requested_rows = settings.num_calibration_samples.min(row_limit);
+        let mut scored_rows = self.score_calibration_rows(scorer, lanes, requested_rows)?;
+        if has_one_class(&scored_rows) && requested_rows < row_limit {
+            // A threshold needs both classes, which a small sample can miss.
+            scored_rows = self.score_calibration_rows(scorer, lanes, row_limit)?;
+        }
+
+        let rows = || scored_rows.chunks(candidate_count + 1);
+        if has_one_class(&scored_rows) {
             return Err(format!(
                 "the {} rows of channel `{name}` used to choose the threshold all have the same \
-                 label, expected both classes: add rows, raise `num_calibration_samples`, or set \
+                 label, expected both classes: add rows, or set \
                  `binary_classifier_model_selection_criteria` to `loss_function`",
-                sample.rows
+                rows().len()
             )
             .into());
         }

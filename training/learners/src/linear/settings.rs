@@ -139,7 +139,7 @@ pub(super) fn schema() -> AlgorithmSchema {
         choice("binary_classifier_model_selection_criteria", &criteria, "Binary: the metric that selects the candidate and its threshold."),
         float("target_precision", 0.8, (0.0, 1.0), false, "The target precision for `recall_at_target_precision`."),
         float("target_recall", 0.8, (0.0, 1.0), false, "The target recall for `precision_at_target_recall`."),
-        integer("num_calibration_samples", 100_000, COUNT_RANGE, "Maximum number of rows used to choose the threshold."),
+        integer("num_calibration_samples", 100_000, COUNT_RANGE, "Maximum number of rows used to choose the threshold, unless they have only one class."),
         float("f_beta", 1.0, (1e-6, 1e6), false, "The weight of recall in F scores."),
         integer("accuracy_top_k", 3, (1, 1_000_000), "The k of `multiclass_top_k_accuracy`."),
         float("margin", 1.0, (0.0, 1e6), false, "The margin of `hinge_loss`."),

@@ -168,6 +168,13 @@ fn sparse_rows_are_learned_with_few_features_and_with_many() {
 }
 
 #[test]
+fn a_calibration_sample_with_one_class_is_enlarged() {
+    let rows = binary_dataset(1);
+    let files = [("train.csv", &rows)];
+    fit(&[BINARY, "epochs = 1\nnum_calibration_samples = 1"], &files).expect("a threshold");
+}
+
+#[test]
 fn invalid_settings_give_specific_errors() {
     let rows = binary_dataset(1);
     let negative_rows = "0,1\n0,2\n".to_owned();

@@ -106,9 +106,11 @@ fn launch_argv(folder: &Path, program: &str, python: &str) -> io::Result<Vec<Str
     let root = folder.canonicalize()?;
     let file = folder.join(program).canonicalize().ok();
     let Some(file) = file.filter(|file| file.starts_with(&root) && file.is_file()) else {
-        return match folder.join(SETUP_FILE).symlink_metadata() {
-            Ok(_) => to_argv(&[python, "-m", program.trim_end_matches(".py")]),
-            Err(_) => to_argv(&[python, program]),
+        // AWS's XGBoost and scikit-learn images also take a module's name, such as `train`.
+        let exists = |name: &str| folder.join(name).symlink_metadata().is_ok();
+        return match exists(SETUP_FILE) || exists(&format!("{program}.py")) {
+            true => to_argv(&[python, "-m", program.trim_end_matches(".py")]),
+            false => to_argv(&[python, program]),
         };
     };
 
@@ -180,6 +182,8 @@ mod tests {
         write("plain", "print(1)");
         let expected = ["python train.py", "./run", "python plain", "bash a.sh", "python a.b"];
         assert_eq!(["train.py", "run", "plain", "a.sh", "a.b"].map(command_line), expected);
+
+        assert_eq!(command_line("train"), "python -m train");
 
         write(SETUP_FILE, "");
         let expected = ["python train.py", "python -m a.b", "python -m a.b", "bash a.sh"];
