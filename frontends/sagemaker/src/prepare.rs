@@ -81,7 +81,9 @@ async fn build_child(
             return Ok(ChildSpec::Record(models::build_step_apply(api, caller, request).await?));
         }
         "CreateModelPackage" => {
-            return Ok(ChildSpec::Record(registry::build_package_apply(api, request).await?));
+            return Ok(ChildSpec::Record(
+                registry::build_package_apply(api, caller, request).await?,
+            ));
         }
         "CreateEndpointConfig" => {
             return Ok(ChildSpec::Record(

@@ -156,7 +156,7 @@ async fn create_package(
     caller: &ApiCaller,
     request: &Value,
 ) -> Result<PackageRecord> {
-    let apply = build_package_apply(api, request).await?;
+    let apply = build_package_apply(api, caller, request).await?;
     if request["ModelPackageName"].is_null()
         && api.client.model_group_by_name(&apply.name).await?.is_none()
     {

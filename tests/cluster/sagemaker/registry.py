@@ -86,10 +86,16 @@ sagemaker.update_endpoint(EndpointName="web", EndpointConfigName="two")
 same(invoke_endpoint(), b"two!")
 same([entry["serving"] for entry in cluster("models", "churn")], [[], ["web"]])
 
+describe = lambda arn: sagemaker.describe_model_package(ModelPackageName=arn)
+clone = sagemaker.create_model_package(ModelPackageName="clone", SourceUri=second_arn)
+clone_spec = describe(clone["ModelPackageArn"])["InferenceSpecification"]
+same(clone_spec, describe(second_arn)["InferenceSpecification"])
+sagemaker.delete_model_package(ModelPackageName=clone["ModelPackageArn"])
+
 card = {"ModelCardContent": "{}", "ModelCardStatus": "PendingReview"}
 for name, value in card.items():
     sagemaker.update_model_package(ModelPackageArn=second_arn, ModelCard={name: value})
-same(sagemaker.describe_model_package(ModelPackageName=second_arn)["ModelCard"], card)
+same(describe(second_arn)["ModelCard"], card)
 
 sagemaker.update_model_package(ModelPackageArn=second_arn, ModelApprovalStatus="Rejected")
 same((list_versions(), list_versions(ModelApprovalStatus="Approved")), ([2, 1], [1]))

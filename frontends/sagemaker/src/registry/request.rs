@@ -9,8 +9,8 @@ use coordinator_core::kinds::model::{
 };
 use serde_json::{Value, json};
 
-use super::{APPROVAL_STATUSES, PackageRecord, groups, name_from_arn};
-use crate::context::ApiContext;
+use super::{APPROVAL_STATUSES, PackageRecord, find_package, groups, name_from_arn};
+use crate::context::{ApiCaller, ApiContext};
 use crate::error::{ApiError, Result};
 use crate::values::{self, get_str, to_record_name};
 use crate::{hosting, models};
@@ -44,7 +44,51 @@ pub(super) fn stored_field<'a>(version: &'a PackageRecord, name: &str) -> &'a Va
 }
 
 /// Builds the `Apply` command for `CreateModelPackage`. The command creates the group if necessary.
-pub(crate) async fn build_package_apply(api: &ApiContext, request: &Value) -> Result<ApplyRequest> {
+pub(crate) async fn build_package_apply(
+    api: &ApiContext,
+    caller: &ApiCaller,
+    request: &Value,
+) -> Result<ApplyRequest> {
+    // A source that cannot be copied, such as a model on AWS, stays a plain reference.
+    match translate_with_source(api, caller, request).await {
+        Ok(Some(apply)) => Ok(apply),
+        Err(error) if error.is_temporary() => Err(error),
+        Ok(None) | Err(_) => translate_create_request(api, request).await,
+    }
+}
+
+/// Translates a request without containers, whose `SourceUri` is the ARN of a package or a model.
+/// As on AWS, the new package gets the containers of that source.
+async fn translate_with_source(
+    api: &ApiContext,
+    caller: &ApiCaller,
+    request: &Value,
+) -> Result<Option<ApplyRequest>> {
+    if !request[INFERENCE_SPEC_FIELD].is_null() {
+        return Ok(None);
+    }
+
+    let source_uri = get_str(request, "SourceUri");
+    let inference_spec = if source_uri.starts_with(&caller.arn("model-package", "")) {
+        let package = find_package(api, caller, source_uri).await?;
+        stored_field(&package, INFERENCE_SPEC_FIELD).clone()
+    } else if source_uri.starts_with(&caller.arn("model", "")) {
+        let model = models::find_model(api, caller, name_from_arn(source_uri)).await?;
+        let Some(source) = &model.spec.source else { return Ok(None) };
+        json!({ "Containers": hosting::parse_containers(&source.request)? })
+    } else {
+        Value::Null
+    };
+    if inference_spec.is_null() {
+        return Ok(None);
+    }
+
+    let mut completed_request = request.clone();
+    completed_request[INFERENCE_SPEC_FIELD] = inference_spec;
+    translate_create_request(api, &completed_request).await.map(Some)
+}
+
+async fn translate_create_request(api: &ApiContext, request: &Value) -> Result<ApplyRequest> {
     let names = (request["ModelPackageName"].as_str(), request["ModelPackageGroupName"].as_str());
     let (title, is_unversioned) = match names {
         (Some(name), None) => (name, true),
