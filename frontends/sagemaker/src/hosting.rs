@@ -319,13 +319,17 @@ async fn import_container(
     }
 
     let script = environment.get(PROGRAM_VARIABLE).cloned().unwrap_or_default();
-    let program = CommandSpec {
+    let mut program = CommandSpec {
         environment,
         ..images::build_command(image, runtime.as_ref(), name.clone(), Vec::new())
     };
 
     if let Some(runtime) = &runtime {
         let files = FileTree::scan_folder(folder.path())?.entries.into_keys().collect();
+        if images::built_in_name(image).is_some() {
+            ignore_missing_script(&mut program, &files);
+        }
+
         let requirements_dir = folder.path().join(find_requirements_folder(&files, &script));
         let write_result = packages::write_environment(&requirements_dir, runtime, folder.path());
         write_result.map_err(|error| ApiError::validation(format!("requirements.txt: {error}")))?;
@@ -339,6 +343,25 @@ async fn import_container(
         ..store::import_model(&store, folder.path(), key).await?
     };
     Ok(ModelFiles { algorithm: String::new(), artifact: stored_artifact })
+}
+
+/// Lets a built-in algorithm serve a model that names a script but has none. AWS's images for these
+/// algorithms run no scripts, and the SDK's `ModelBuilder` names one anyway.
+fn ignore_missing_script(program: &mut CommandSpec, files: &BTreeSet<String>) {
+    if files.iter().any(|path| path.ends_with(".py")) {
+        return;
+    }
+
+    let script = program.environment.remove(PROGRAM_VARIABLE).filter(|name| !name.is_empty());
+    let Some(script) = script else { return };
+    let warning = format!(
+        "warning: {PROGRAM_VARIABLE} is set to {script}, but the model has no script, so the \
+         built-in algorithm answers the requests"
+    );
+    program.note = Some(match program.note.take() {
+        Some(note) => format!("{warning}; {note}"),
+        None => warning,
+    });
 }
 
 /// Finds the model folder that declares the script's dependencies: `code`, or else the script's
@@ -458,6 +481,19 @@ pub(crate) async fn download_and_unpack(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_named_script_is_ignored_only_if_the_model_has_none() {
+        let serve = |file: &str| {
+            let mut program = CommandSpec::new("m".parse().expect("a name"), Vec::new());
+            program.environment.insert(PROGRAM_VARIABLE.into(), "inference.py".into());
+            ignore_missing_script(&mut program, &BTreeSet::from([file.to_owned()]));
+            (program.environment.contains_key(PROGRAM_VARIABLE), program.note.is_some())
+        };
+
+        assert_eq!(serve("xgboost-model"), (false, true));
+        assert_eq!(serve("code/misspelled.py"), (true, false));
+    }
 
     #[test]
     fn finds_requirements_next_to_script_at_any_depth() {
