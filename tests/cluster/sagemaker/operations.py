@@ -94,9 +94,9 @@ for operation in AVAILABLE:
     required = MODEL["shapes"][reference["shape"]].get("required")
     if required and (operation in ("CreateEndpoint", "CreateTrial") or not operation.startswith(("Create", "Search", "BatchDescribe"))):
         error = INVALID, "Requested resource not found" if operation.endswith(("Job", "Tags")) else "Could not find"
-        if re.search("Experiment|Trial|Artifact|Association|ModelCard", operation):
+        if re.search("Experiment|Trial|ModelCard", operation):
             error = "ResourceNotFound", "'missing' does not exist"
-        if re.search("Recommendations|Pipeline|Tuning|Context", operation):
+        if re.search("Recommendations|Pipeline|Tuning|Context|Action|Artifact|Association|Lineage", operation):
             error = "ResourceNotFound", "missing"
         if re.search("Mlflow|DeleteTrainingJob", operation):
             error = "ResourceNotFound", "does not exist" if "Mlflow" in operation else "not found"
