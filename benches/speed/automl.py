@@ -272,7 +272,7 @@ def summarize(arguments: argparse.Namespace) -> None:
     for peer, (outcome, label) in itertools.product(PEERS, OUTCOME_LABELS.items()):
         names = [name for name, it in by_name.items() if it.outcomes[peer] == outcome]
         note = "" if outcome == automl_ties.TIE else ", ".join(names)
-        results.figure(f"{label} {peer}", len(names), "tables", note=note)
+        results.figure(f"{label} {peer}", len(names), f"of {len(tables)}", note=note)
 
     gaps = {name: 1 - it.scores["Cohort"] / max(it.scores.values()) for name, it in by_name.items()}
     worst = max(gaps, key=gaps.__getitem__)

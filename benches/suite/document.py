@@ -105,6 +105,7 @@ def render(measurements: dict[str, Any]) -> dict[Path, str]:
         "peers": ", ".join(f"{name} {version}" for name, version in measurements["peers"].items()),
         "targets": sum(bool(row.target) for rows in parts.values() for row in rows),
         "missed": len(misses),
+        "automl_seconds": quotes.automl_seconds(measurements),
     }
 
     lines = []
@@ -118,6 +119,9 @@ def render(measurements: dict[str, Any]) -> dict[Path, str]:
             rows = [row for name in names.split() for row in unused_parts.pop(name)]
             groups.setdefault(title, []).extend(row for row in rows if row.peer)
             line = format_tables(rows, notes_heading)
+            # A part that was measured apart from the others names its own build.
+            for part in map(measurements["parts"].get, names.split()):
+                line += f"\n\nThese figures are from {part['build']}." if "build" in part else ""
         lines.append(line)
     if unused_parts:
         raise SuiteError(f"{TEMPLATE} has no line with `@` for: {', '.join(unused_parts)}")

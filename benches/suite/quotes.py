@@ -13,7 +13,9 @@ FIGURE_PATTERN = r"\d[\d.]*(?: to \d[\d.]*)?"
 # Each sentence must occur exactly once in its page, with a figure in place of each placeholder.
 SENTENCES = {
     "README.md": [
-        "In {seconds} s on ten public tables,",
+        "on fifteen public tables, with {seconds} s on one core.",
+        "it wins {autogluon_wins}, ties {autogluon_ties} and loses {autogluon_losses} against AutoGluon,",
+        "wins {flaml_wins}, ties {flaml_ties} and loses {flaml_losses} against FLAML.",
         "training continues after about {recovery} s; torchrun needs about {torchrun} s.",
         "restart about {restart} times as fast as under torchrun",
         "continue after {spare} s.",
@@ -25,7 +27,7 @@ SENTENCES = {
         "restart about {restart} times as fast as under torchrun",
         "On an {processor}, a small GPT trains {gpt} times as fast as with PyTorch.",
         "is served {llama} times as fast as by llama.cpp,** and LoRA trains {lora} times as fast as with PEFT",
-        "on ten tables,** in {seconds} s on one core.",
+        "ties with AutoGluon on {autogluon_ties} of 15 tables,** wins on {autogluon_wins} and loses on {autogluon_losses}, in {seconds} s on one core.",
         "At worst, it is {behind} % behind the best",
         "algorithms are {algorithms} times as fast** as",
         "a CSV file {flows} times as fast as pandas",
@@ -37,6 +39,10 @@ SENTENCES = {
 def format_short(value: float) -> str:
     """Formats a value with two significant digits."""
     return f"{float(f'{value:.2g}'):g}" if value >= 10 else f"{value:#.2g}".rstrip(".")
+
+
+def automl_seconds(measurements: dict[str, Any]) -> str:
+    return str(re.findall(r"--seconds (\d+)", measurements["parts"]["automl"]["command"])[0])
 
 
 def quoted_figures(measurements: dict[str, Any], parts: dict[str, list[Row]]) -> dict[str, str]:
@@ -53,12 +59,21 @@ def quoted_figures(measurements: dict[str, Any], parts: dict[str, list[Row]]) ->
     def format_median(values: list[float]) -> str:
         return format_short(statistics.median(values))
 
+    def count_tables(outcome: str) -> str:
+        return f"{find_row('automl', outcome).median:.0f}"
+
     # An empty name selects the benchmark's first row.
     recovery = find_row("recovery", "")
     algorithms = ("linear", "geometry", "factorization", "forest", "text", "deepar")
     return {
         "processor": measurements["processor"],
-        "seconds": re.findall(r"--seconds (\d+)", measurements["parts"]["automl"]["command"])[0],
+        "seconds": automl_seconds(measurements),
+        "autogluon_wins": count_tables("better than AutoGluon"),
+        "autogluon_ties": count_tables("tied with AutoGluon"),
+        "autogluon_losses": count_tables("worse than AutoGluon"),
+        "flaml_wins": count_tables("better than FLAML"),
+        "flaml_ties": count_tables("tied with FLAML"),
+        "flaml_losses": count_tables("worse than FLAML"),
         "behind": format_short(find_row("automl", "most behind").median),
         "recovery": format_median(recovery.ours),
         "torchrun": format_median(recovery.theirs),

@@ -30,7 +30,13 @@ def fake_results(rounds: int = 3, **overrides: object) -> dict:
     def rows(part: str) -> list[Row]:
         if part == "automl":
             ranks = {"Cohort": 1.25, "FLAML": 3.0, "AutoGluon": 1.75}
-            return [Row("mean rank", "", [1.25], scores=ranks), Row("most behind", "%", [4.0])]
+            outcomes = [
+                Row(f"{outcome} {peer}", "tables", [5])
+                for outcome in ("better than", "tied with", "worse than")
+                for peer in ("AutoGluon", "FLAML")
+            ]
+            rank = Row("mean rank", "", [1.25], scores=ranks)
+            return [rank, *outcomes, Row("most behind", "%", [4.0])]
 
         unit = "tokens/s" if part in ("gpt", "llama") else "s"
         cohort_values = [2.0, 4.0, 5.0][:rounds]
