@@ -119,9 +119,10 @@ impl AutoMlRequest {
         let mut channels = BTreeMap::new();
         let mut hyperparameters = self.hyperparameters();
         channels.extend(self.data_uri.clone().map(|uri| (TRAIN_CHANNEL.to_owned(), uri)));
-        if let Some(mut flow) = self.flow.clone() {
+        let mut flow = self.flow.clone();
+        if let Some(flow) = &mut flow {
             flow.source.extend(self.data_uri.clone().map(|uri| ("uri".to_owned(), uri.into())));
-            flow.target = flow.target.or_else(|| self.target.clone());
+            flow.target = flow.target.take().or_else(|| self.target.clone());
             let mut flow_command = flow.build_command(name.clone(), None)?;
             channels = flow_command.channels;
             let main_table_uri = channels.remove(flow::SOURCE_CHANNEL);
@@ -131,14 +132,18 @@ impl AutoMlRequest {
         }
         channels.extend(self.test_uri.clone().map(|uri| (TEST_CHANNEL.to_owned(), uri)));
 
-        Ok(CommandSpec {
+        let mut command = CommandSpec {
             channels,
             sagemaker: true,
             hyperparameters: Some(hyperparameters),
             tags: [("algorithm".to_owned(), ALGORITHM.to_owned())].into(),
             environment: [(SEED_VARIABLE.to_owned(), self.seed.to_string())].into(),
             ..CommandSpec::from_module(name, MODULE, [""; 0])
-        })
+        };
+        if let Some(flow) = flow {
+            flow.add_source_clients(&mut command);
+        }
+        Ok(command)
     }
 
     /// Returns the minimum `gain` (the improvement over the baseline) at which a pipeline deploys

@@ -2,6 +2,7 @@
 //! them and validates their values.
 
 mod error;
+mod source;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -15,6 +16,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 pub use self::error::FlowError;
+use self::source::string_value;
+pub use self::source::{URI_FORMS, has_table_format, is_database_uri};
 
 /// The module that runs a flow.
 pub const MODULE: &str = "flows";
@@ -116,22 +119,6 @@ pub struct Flow {
     pub steps: Vec<FlowSection>,
 }
 
-/// Returns whether a URI points to a database server.
-pub fn is_database_uri(uri: &str) -> bool {
-    uri.starts_with("postgresql://") || uri.starts_with("postgres://")
-}
-
-fn string_value<'a>(section: &'a FlowSection, key: &str) -> &'a str {
-    section.get(key).and_then(Value::as_str).unwrap_or_default()
-}
-
-fn has_password(uri: &str) -> bool {
-    let scheme_and_rest =
-        uri.split_once("://").filter(|(scheme, _)| !["s3", "gs", "az", "file"].contains(scheme));
-    let login = scheme_and_rest.and_then(|(_, rest)| rest.rsplit_once('@'));
-    login.is_some_and(|(login, _)| login.contains(':')) || uri.to_lowercase().contains("password=")
-}
-
 fn check_keys<'a>(
     key_names: impl Iterator<Item = &'a String>,
     fields: &[FieldSchema],
@@ -142,7 +129,7 @@ fn check_keys<'a>(
 }
 
 fn check_source(section: &FlowSection) -> Result<(), String> {
-    if section.contains_key("password") || has_password(string_value(section, "uri")) {
+    if source::has_password(section) {
         return Err(
             "a flow is stored, so it cannot contain a password: remove it, and reference a \
                     secret that holds it, as in secret = \"PGPASSWORD\""
@@ -217,11 +204,35 @@ impl Flow {
         Ok(())
     }
 
-    /// Returns the URIs of the input files, by table name.
-    pub fn channels(&self) -> BTreeMap<String, String> {
+    /// Returns the URIs that the flow gives for its files, by table name.
+    pub fn file_uris(&self) -> BTreeMap<String, String> {
         let uris = self.sources().map(|(name, section)| (name, string_value(section, "uri")));
         let files = uris.filter(|(_, uri)| !uri.is_empty() && !is_database_uri(uri));
         files.map(|(name, uri)| (name.to_owned(), uri.to_owned())).collect()
+    }
+
+    /// Returns the URIs of the input files, by table name. For an Iceberg metadata file, that is
+    /// the folder of its table.
+    pub fn channels(&self) -> BTreeMap<String, String> {
+        let channel = |(name, section): (&str, &FlowSection)| {
+            Some((name.to_owned(), source::channel_uri(section)?.to_owned()))
+        };
+        self.sources().filter_map(channel).collect()
+    }
+
+    /// Makes a command install the clients of the flow's sources, and stream those of its channels
+    /// that hold Delta or Iceberg tables.
+    pub fn add_source_clients(&self, command: &mut CommandSpec) {
+        for (name, section) in self.sources() {
+            for module in source::required_packages(section) {
+                command.add_packages(module);
+            }
+
+            // Such a folder also holds the files of other versions, which need not be fetched.
+            if has_table_format(section) && command.channels.contains_key(name) {
+                command.streamed_channels.insert(name.to_owned());
+            }
+        }
     }
 
     /// Returns the names of the variables that hold the database passwords.
@@ -284,7 +295,10 @@ impl Flow {
         let mut flow_without_uris = self.clone();
         for section in flow_without_uris.tables.values_mut().chain([&mut flow_without_uris.source])
         {
-            if !is_database_uri(string_value(section, "uri")) {
+            let metadata_path = source::split_metadata_uri(section).map(|(_, path)| json!(path));
+            if let Some(path) = metadata_path {
+                section.insert("uri".to_owned(), path);
+            } else if !is_database_uri(string_value(section, "uri")) {
                 section.remove("uri");
             }
         }
@@ -294,7 +308,7 @@ impl Flow {
         let mut flow_json = json!(flow_without_uris);
         flow_json["reading"] = json!(2);
 
-        Ok(CommandSpec {
+        let mut command = CommandSpec {
             channels,
             outputs: Vec::from_iter(output_spec),
             environment: output_claim
@@ -302,7 +316,9 @@ impl Flow {
                 .chain([(FLOW_VARIABLE.to_owned(), flow_json.to_string())])
                 .collect(),
             ..CommandSpec::from_module(name, MODULE, [""; 0])
-        })
+        };
+        self.add_source_clients(&mut command);
+        Ok(command)
     }
 }
 

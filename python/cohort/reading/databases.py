@@ -1,13 +1,14 @@
-"""Exports SQLite and PostgreSQL tables and queries to files.
+"""Exports SQLite and PostgreSQL tables and queries to files, and has the helpers for other databases.
 
 DuckDB could read them directly, but only by downloading extensions.
 """
 
+import csv
 import itertools
 import json
 import os
 import sqlite3
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import closing
 from pathlib import Path
 from typing import Any
@@ -27,6 +28,39 @@ def get_custom_query(options: Mapping[str, Any]) -> str | None:
     if bool(options.get("table")) == bool(options.get("query")):
         raise InputError("a database needs either `table` or `query`")
     return options.get("query", "").strip().rstrip(";") or None
+
+
+def quoted_table(name: str) -> str:
+    return ".".join(map(quoted, name.split(".", 1)))
+
+
+def build_query(options: Mapping[str, Any], limit: int | None) -> str:
+    """Returns the query for a data warehouse, whose tables have no primary key to sort by."""
+    query = get_custom_query(options) or f"SELECT * FROM {quoted_table(options['table'])}"
+    # A warehouse may ignore the ORDER BY of a subquery, so only a sample wraps the query.
+    return query if limit is None else f"SELECT * FROM ({query}\n) q LIMIT {limit}"
+
+
+def get_password(options: Mapping[str, Any]) -> str | None:
+    secret = options.get("secret")
+    if secret and secret not in os.environ:
+        raise InputError(f"the secret {format_value(secret)} is not set")
+    return os.environ[secret] if secret else None
+
+
+def check_unique_names(names: Sequence[str]) -> None:
+    if duplicates := [it for index, it in enumerate(names) if it in names[:index]]:
+        raise InputError(f"two columns are named {format_value(duplicates[0])}: rename one")
+
+
+def write_csv(
+    destination: Path, names: Sequence[str], rows: Iterable[Sequence[str | None]]
+) -> None:
+    check_unique_names(names)
+    with destination.open("w", encoding="utf-8", newline="") as stream:
+        writer = csv.writer(stream, quoting=csv.QUOTE_ALL, lineterminator="\n")
+        writer.writerow(names)
+        writer.writerows(rows)
 
 
 def is_sqlite(file: Path) -> bool:
@@ -69,8 +103,7 @@ def copy_sqlite(
             )
             cursor = connection.execute(query)
             names = [column[0] for column in cursor.description or ()]
-            if duplicates := [it for index, it in enumerate(names) if it in names[:index]]:
-                raise InputError(f"two columns are named {format_value(duplicates[0])}: rename one")
+            check_unique_names(names)
 
             encode = json.JSONEncoder(ensure_ascii=False, default=bytes.hex).encode
             with destination.open("w", encoding="utf-8") as stream:
@@ -90,10 +123,7 @@ def copy_postgres(
     import psycopg
 
     query = get_custom_query(options)
-    secret = options.get("secret")
-    if secret and secret not in os.environ:
-        raise InputError(f"the secret {format_value(secret)} is not set")
-    password = os.environ[secret] if secret else None
+    password = get_password(options)
 
     try:
         with psycopg.connect(
@@ -105,7 +135,7 @@ def copy_postgres(
             )
 
             if not query:
-                table = ".".join(map(quoted, options["table"].split(".", 1)))
+                table = quoted_table(options["table"])
                 # Order by primary key, so the row order and the data split are reproducible.
                 key = ", ".join(
                     quoted(it) for (it,) in connection.execute(PRIMARY_KEY_QUERY, [table])

@@ -28,7 +28,7 @@ use coordinator_core::kinds::pipeline::{
     KIND_PIPELINE_RUN, Pipeline, PipelineRun, StepState, runs_folder,
 };
 use python::automl::{AutoMlRequest, FLOW_FILE, MODULE};
-use python::flow::SOURCE_CHANNEL;
+use python::flow::{SOURCE_CHANNEL, has_table_format};
 use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 use store::{FileTree, Store};
@@ -150,10 +150,12 @@ impl<'a> TrainingPlan<'a> {
         training.flow = user_flow_path
             .map(|path| flow::load_resolved_flow(path.to_owned(), vec![]))
             .transpose()?;
-        training.data_uri = training
-            .flow
-            .as_ref()
-            .map_or(Some(uri.clone()), |flow| flow.channels().remove(SOURCE_CHANNEL));
+        training.data_uri = match &training.flow {
+            None => Some(uri.clone()),
+            // Only the flow can read such a table. A monitor would take it for plain files.
+            Some(flow) if has_table_format(&flow.source) => None,
+            Some(flow) => flow.channels().remove(SOURCE_CHANNEL),
+        };
 
         let tables = table_uris(&training);
         for path in tables.iter().filter_map(|uri| uri.strip_prefix("file://")) {
@@ -681,7 +683,8 @@ async fn upload_tables(
 
     let mut copies = BTreeMap::new();
     for (name, keys) in training.flow.iter_mut().flat_map(|flow| &mut flow.tables) {
-        if let Some(Value::String(uri)) = keys.get_mut("uri")
+        if !has_table_format(keys)
+            && let Some(Value::String(uri)) = keys.get_mut("uri")
             && uri.starts_with("file://")
         {
             *uri = uploader.upload(uri).await?;

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use api::spec::buckets::is_object_uri;
 use coordinator_core::kinds::flow::FlowSpec;
-use python::flow::{Flow, FlowSection, StepType, is_database_uri, schema};
+use python::flow::{Flow, FlowSection, StepType, URI_FORMS, is_database_uri, schema};
 use serde_json::{Value, json};
 
 use super::form;
@@ -240,9 +240,9 @@ fn to_absolute_uri(uri: &str) -> Result<String> {
             Ok(uri.to_owned())
         }
         // Do not echo the URI, which may contain a password.
-        _ => Err("expected the absolute path of a file or folder, such as `/data/rows.csv`, or a \
-                  URI that starts with `s3://` or `postgresql://`"
-            .into()),
+        _ => Err(format!(
+            "expected the absolute path of a file or folder, such as `/data/rows.csv`, or {URI_FORMS}"
+        )),
     }
 }
 

@@ -158,9 +158,21 @@ pub(super) async fn request_preview(
     }
 
     let name = app_name(flow)?;
-    let channels = draft.flow.channels();
+    let mut command = CommandSpec {
+        app: true,
+        channels: draft.flow.channels(),
+        secrets: draft.secrets.clone(),
+        ..CommandSpec::from_module(name.clone(), EDITOR_MODULE, Vec::<String>::new())
+    };
+    draft.flow.add_source_clients(&mut command);
+
     let app = find_app(context, &name).await?;
-    let is_up_to_date = |spec: &WorkloadSpec| matches!(spec, WorkloadSpec::Command(it) if it.channels == channels && it.secrets == draft.secrets);
+    let is_up_to_date = |spec: &WorkloadSpec| {
+        let WorkloadSpec::Command(running) = spec else { return false };
+        running.channels == command.channels
+            && running.secrets == command.secrets
+            && running.added_modules() == command.added_modules()
+    };
     match app.filter(|app| is_up_to_date(&app.spec)).map(|app| app.status) {
         // Do not restart an app that would fail again.
         Some(status) if status.phase == Phase::Failed => {
@@ -169,9 +181,6 @@ pub(super) async fn request_preview(
         Some(status) if !status.phase.is_terminal() => {}
         _ => {
             stop_app(context, flow).await?;
-            let command = CommandSpec::from_module(name, EDITOR_MODULE, Vec::<String>::new());
-            let command =
-                CommandSpec { app: true, channels, secrets: draft.secrets.clone(), ..command };
             return match context.client.submit(&command).await {
                 Ok(_) | Err(ClientError::Exists(_) | ClientError::Conflict(_)) => {
                     Ok(PreviewState::Starting("submitted".into()))
