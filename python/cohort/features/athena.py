@@ -16,6 +16,7 @@ from ..reading import literal, quoted
 from ..reading.sources import MAX_LINE_BYTES
 from .job import METADATA_COLUMNS, Job, Json
 from .sql import create_result_view, table_views
+from .time_filters import history_for_query
 
 # The only supported DDL: the statement that the SDK's `create_dataset()` sends for a DataFrame.
 TABLE_DEFINITION = re.compile(
@@ -50,6 +51,10 @@ def function_call(name: str, *arguments: object) -> exp.Expr:
     return exp.Anonymous(this=name, expressions=list(arguments))
 
 
+def is_whole_second(node: exp.Expr) -> bool:
+    return bool(node.is_string) and "." not in node.name
+
+
 def apply_athena_semantics(node: exp.Expr) -> exp.Expr:
     """Rewrites a node so that DuckDB evaluates it as Athena would."""
     operand = node.this
@@ -82,6 +87,9 @@ def apply_athena_semantics(node: exp.Expr) -> exp.Expr:
         case exp.ApproxDistinct():
             # DuckDB's estimate can be wrong by a third.
             return exp.Count(this=exp.Distinct(expressions=[operand]))
+        case exp.Cast() if node.to.is_type("timestamp") and is_whole_second(operand):
+            # DuckDB 1 cannot compare TIMESTAMP(0) with a time that has a zone.
+            node.to.set("expressions", [])
         case exp.Cast() if node.to.is_type(*exp.DataType.INTEGER_TYPES):
             as_integer = function_call("athena_whole", operand)
             node.set(
@@ -212,8 +220,9 @@ def run(job: Job) -> None:
         # Glue column names are lowercase.
         names = [*(it["name"] for it in group.features), *METADATA_COLUMNS]
         columns = ", ".join(f"{quoted(it)} AS {quoted(it.lower())}" for it in names)
-        for name in group.names() if group.is_offline else ():
-            views.append((name, f"SELECT {columns} FROM ({job.history(group)})"))
+        if group.is_offline:
+            view = f"SELECT {columns} FROM ({history_for_query(job, group, query)})"
+            views += [(name, view) for name in group.names()]
 
     for channel, statement in job.task["tables"].items():
         name, types = parse_table_definition(statement)

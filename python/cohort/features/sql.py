@@ -11,6 +11,7 @@ import duckdb
 from ..files import InputError, format_list, format_value
 from ..reading import quoted
 from .job import Job
+from .time_filters import history_for_query
 
 MAX_DISPLAYED_ROWS = 1000
 
@@ -71,7 +72,8 @@ def table_views(job: Job, views: list[tuple[str, str]]) -> Iterator[None]:
 def run(job: Job) -> None:
     # Skip online-only groups without failing. A name in the query may match such a group, but refer to a column.
     groups = [it for it in job.groups() if it.is_offline]
-    with table_views(job, [(name, job.history(it)) for it in groups for name in it.names()]):
+    histories = [(it, history_for_query(job, it, job.task["sql"])) for it in groups]
+    with table_views(job, [(name, query) for it, query in histories for name in it.names()]):
         create_result_view(job, job.task["sql"])
 
     if "file" in job.task:
