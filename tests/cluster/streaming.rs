@@ -16,10 +16,14 @@ pub(crate) fn run_script_scenario(script: &str, scenario: &str) {
     launch(Command::new("env"), script, scenario);
 }
 
+pub(crate) fn can_mount_fuse() -> bool {
+    let can_mount = run(Command::new("unshare").args(["--mount", "true"])).code == 0;
+    can_mount && File::open("/dev/fuse").is_ok()
+}
+
 /// Runs a scenario that needs FUSE, in its own mount namespace.
 fn run_with_fuse(script: &str, scenario: &str) {
-    let can_mount = run(Command::new("unshare").args(["--mount", "true"])).code == 0;
-    if !can_mount || File::open("/dev/fuse").is_err() {
+    if !can_mount_fuse() {
         return eprintln!("SKIPPED: this test needs root and /dev/fuse");
     }
 

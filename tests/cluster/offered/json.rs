@@ -16,9 +16,10 @@ use crate::common::{
     new_scratch_dir, repo_path, wait_for_workers, write_small_job,
 };
 
-/// Commands that print no result, plus `build` and `train`, which need external tools and have
-/// their fields checked by their own tests.
-const UNCHECKED_COMMANDS: [&str; 5] = ["build", "coordinator", "worker", "join", "train"];
+/// Commands that print no result, plus `build`, `train` and `features follow`, which need external
+/// tools and have their fields checked by their own tests.
+const UNCHECKED_COMMANDS: [&str; 6] =
+    ["build", "coordinator", "worker", "join", "train", "features follow"];
 /// Pairs of an alias and the command whose fields it prints.
 const COMMAND_ALIASES: [(&str, &str); 17] = [
     ("backup-schedule delete", "delete"),

@@ -1,6 +1,7 @@
 //! `cluster features` manages the feature store. A feature group keeps the newest values of its
 //! records in an *online store*, and their full history in an *offline store*.
 
+mod follow;
 mod offline;
 mod tables;
 
@@ -18,6 +19,7 @@ use serde_json::{Value, json};
 use store::BucketBackend;
 use store::buckets::buckets_root_for;
 
+use self::follow::FollowStreamArgs;
 use self::tables::{JoinFeaturesArgs, LoadTableArgs, SqlArgs, TableReadFlags};
 use super::delete::{self, DeleteArgs};
 use super::run::parse_tag;
@@ -44,6 +46,9 @@ pub enum FeaturesCommand {
     Change(ChangeGroupArgs),
     /// Write the rows of a table to a group. If any row is invalid, nothing is written.
     Load(LoadTableArgs),
+    /// Write the records of a Kinesis stream to a group as they arrive. Running it again continues
+    /// where it stopped.
+    Follow(Box<FollowStreamArgs>),
     /// Print the newest values of records, from the online store.
     Get(GetRecordsArgs),
     /// Remove records from the online store. The offline store keeps their history, and notes the deletion.
@@ -200,6 +205,7 @@ pub async fn execute(global: &GlobalArgs, command: FeaturesCommand) -> Result<()
         FeaturesCommand::Search(args) => search_features(global, &args.words).await,
         FeaturesCommand::Change(args) => change_group(global, &args).await,
         FeaturesCommand::Load(args) => tables::load(global, &args).await,
+        FeaturesCommand::Follow(args) => follow::follow_stream(global, &args).await,
         FeaturesCommand::Get(args) => get_records(global, args).await,
         FeaturesCommand::Remove(args) => remove_records(global, args).await,
         FeaturesCommand::Sql(args) => tables::sql(global, &args).await,
