@@ -52,6 +52,12 @@ pub struct ExecPlan<S: PlanSections = ReplicaSections> {
     #[serde(default)]
     #[serde(rename = "added")]
     pub extra_packages: Option<S::ExtraPackages>,
+    /// The packages that the command needs in addition to its environment, such as its engine.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub added_packages: Option<AddedPackages<S::ExtraPackages>>,
+    /// Whether the program is started by the launcher of Spark and Ray.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_engine: bool,
     /// Replaces `module` and `extra_packages` if the program turns out to be a notebook.
     #[serde(default)]
     pub notebook: Option<S::Notebook>,
@@ -134,6 +140,15 @@ pub struct ExecPlan<S: PlanSections = ReplicaSections> {
     /// Whether `cluster serve` or `cluster predict` starts the program, without a worker.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_standalone: bool,
+}
+
+/// The requirements of some modules of `python/cohort`, and the means to install them.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct AddedPackages<Installer> {
+    /// The names of the modules.
+    pub modules: Vec<String>,
+    /// The host's caches.
+    pub installer: Installer,
 }
 
 /// An inherited descriptor that lets a project's user mount, on a host that may refuse user

@@ -2,6 +2,7 @@
 
 pub mod address;
 pub mod command;
+pub mod data_engine;
 pub mod engine;
 pub mod explainer;
 pub mod image;

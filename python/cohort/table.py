@@ -177,6 +177,47 @@ def read(
     return Table(_READER.ask(request, _without_none(options), b""))
 
 
+def is_parsed_whole(path: Path) -> bool:
+    """Returns whether a file is JSON or a workbook, whose columns are known only at its end."""
+    with path.open("rb") as stream:
+        magic = stream.read(4)
+    return magic == b"PK\x03\x04" or (magic != b"PAR1" and is_json(path))
+
+
+def plan_tasks(
+    files: Sequence[Path],
+    root: Path,
+    direct: bool,
+    partitions: int,
+    results: Mapping[str, Any],
+    **options: Any,
+) -> dict[str, Any]:
+    """Splits a `read` into tasks for other hosts; see store/table-reader/src/split_read.rs.
+
+    The response has either `pending`, the tasks whose `results` are needed, or the table and the `tasks` that write it.
+    """
+    request = {
+        "files": [os.path.abspath(file) for file in files],
+        "root": os.path.abspath(root),
+        "direct": direct,
+        "split": {"partitions": partitions, "results": results},
+    }
+    return dict(_READER.ask(request, _without_none(options), b""))
+
+
+def run_task(
+    file: Path, root: Path, task: Mapping[str, Any], output: Path | None, **options: Any
+) -> dict[str, Any]:
+    """Runs a task from `plan_tasks`."""
+    request = {
+        "files": [os.path.abspath(file)],
+        "root": os.path.abspath(root),
+        "output": output and os.path.abspath(output),
+        "task": task,
+    }
+    return dict(_READER.ask(request, _without_none(options), b""))
+
+
 def row_start(
     path: Path, offset: int, root: Path | None = None, **options: Any
 ) -> tuple[int, int] | None:

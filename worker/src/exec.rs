@@ -11,6 +11,7 @@ mod channels;
 mod confinement;
 pub(crate) mod container;
 mod driver;
+mod engine;
 mod growth;
 mod image;
 mod model;
@@ -172,6 +173,14 @@ pub enum ExecError {
         "the distribution `mpi` needs Open MPI, but {0}; install it on every worker, such as with `apt install openmpi-bin`"
     )]
     NoMpi(&'static str),
+    /// The host lacks what Spark needs.
+    #[error(
+        "Spark needs Java 17 or newer, but this host has none: install it on every worker, such as with `apt install default-jre-headless`, or set JAVA_HOME"
+    )]
+    NoJava,
+    /// The engine's launcher cannot be written to the host.
+    #[error("cannot start the engine: no folder of this host takes Cohort's Python package")]
+    NoLauncher,
     /// The process cannot be confined to its project.
     #[error("cannot start the program for its project: {0}")]
     Confinement(io::Error),
@@ -507,6 +516,18 @@ impl ExecSteps for ExecPlan {
             environment.insert("PYTHONSAFEPATH".into(), "1".into());
         }
 
+        if let Some(added) = self.added_packages.as_ref().filter(|_| self.container.is_none()) {
+            if added.modules.iter().any(|name| name == engine::SPARK_MODULE) {
+                engine::check_java(&environment)?;
+            }
+            for name in &added.modules {
+                let requirements = module::requirements(name);
+                if let Some(folder) = added.installer.install_missing(requirements, &environment)? {
+                    module::prepend_python_path(&folder, &mut environment);
+                }
+            }
+        }
+
         if let Some(site) =
             self.site_dir.as_ref().filter(|site| module::write_site(site, package.as_deref()))
         {
@@ -606,6 +627,10 @@ impl ExecSteps for ExecPlan {
 
         if builtin_module.is_some_and(|module| module.name == BUILD_MODULE) {
             build::enter().map_err(ExecError::Build)?;
+        }
+
+        if self.has_engine {
+            argv.splice(..0, engine::launcher_argv(package.as_deref())?);
         }
 
         let program = argv.first().cloned().unwrap_or_default();

@@ -20,6 +20,7 @@ use crate::resources::{InstanceType, TaskResources};
 use crate::rules::{MetricWatch, MilestoneSchedule, Rules};
 pub use crate::spec::buckets::SourceId;
 use crate::spec::buckets::{ObjectSelection, OutputSpec};
+use crate::spec::data_engine::DataEngine;
 use crate::spec::limit::TimeLimit;
 use crate::spec::model::ModelArtifact;
 use crate::spec::transform::BatchWork;
@@ -49,6 +50,9 @@ pub const GROUP_SIZE_VARIABLE: &str = "COHORT_GROUP_SIZE";
 pub const GROUP_RANK_VARIABLE: &str = "COHORT_GROUP_RANK";
 /// The address at which the first process of a replica group awaits the others. Set by the leader.
 pub const GROUP_ADDRESS_VARIABLE: &str = "COHORT_GROUP_ADDRESS";
+/// The comma-separated modules of `python/cohort` whose requirements are installed in addition to
+/// the command's own. Set by [`CommandSpec::add_packages`].
+pub const ADDED_PACKAGES_VARIABLE: &str = "COHORT_ADDED_PACKAGES";
 /// Limit on the process counts that a program may report as fitting its batch.
 pub const MAX_FITTING_SIZES: usize = 128;
 /// The folder, in a command's stored code, with the copy of the binary that it was submitted with.
@@ -73,6 +77,13 @@ pub const NETWORK_MODULE: &str = "serving.network";
 
 /// The module that builds an image.
 pub const BUILD_MODULE: &str = "build";
+
+/// The module that reads the offline feature store. The channels with the groups' histories are
+/// named `group0`, `group1` and so on.
+pub const FEATURES_MODULE: &str = "features";
+
+/// The module that feeds a feature group from a stream.
+pub const FOLLOW_MODULE: &str = "features.follow";
 
 /// The module that calls a Lambda function.
 pub const FUNCTION_MODULE: &str = "function.run";
@@ -217,6 +228,9 @@ pub struct CommandSpec {
     /// [`crate::protocol::app`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub app: bool,
+    /// The engine that the processes form. Only process 0 then runs the program.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub engine: Option<DataEngine>,
     /// Whether the processes can reach only each other over the network.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub network_isolation: bool,
@@ -228,7 +242,7 @@ pub struct CommandSpec {
 
 impl CommandSpec {
     /// The highest [`Self::level`] that this release knows.
-    pub const LEVEL: u32 = Self::EXPLAINER_LEVEL;
+    pub const LEVEL: u32 = Self::DATA_ENGINE_LEVEL;
     /// The level from which workers can stream and shuffle channels.
     pub const STREAMING_LEVEL: u32 = 3;
     /// The level from which workers support sharded models and hierarchical collectives.
@@ -238,10 +252,15 @@ impl CommandSpec {
     pub const SHARDED_RECOVERY_LEVEL: u32 = 5;
     /// The level from which replicas explain their predictions.
     pub const EXPLAINER_LEVEL: u32 = 6;
+    /// The level from which workers start Spark and Ray, and install added packages.
+    pub const DATA_ENGINE_LEVEL: u32 = 7;
 
     /// Returns the protocol level that a worker needs to read this spec. A worker with a lower
     /// level would fail to read the spec and disconnect, so the leader does not send it such tasks.
     pub fn level(&self) -> u32 {
+        if !self.added_modules().is_empty() || self.module() == Some(FOLLOW_MODULE) {
+            return Self::DATA_ENGINE_LEVEL;
+        }
         if self.group_size() > 1 {
             return Self::SHARDED_RECOVERY_LEVEL;
         }
@@ -311,6 +330,7 @@ impl CommandSpec {
             transform: None,
             model: None,
             app: false,
+            engine: None,
             network_isolation: false,
             origin: Origin::default(),
         }
@@ -351,6 +371,28 @@ impl CommandSpec {
     pub fn module(&self) -> Option<&str> {
         let [_, option, module, ..] = &self.argv[..] else { return None };
         module.strip_prefix(COHORT_PYTHON_PACKAGE)?.strip_prefix('.').filter(|_| option == "-m")
+    }
+
+    /// Makes the worker also install the requirements of a module such as `reading.athena`.
+    pub fn add_packages(&mut self, module: &str) {
+        let modules = self.environment.entry(ADDED_PACKAGES_VARIABLE.to_owned()).or_default();
+        if modules.is_empty() {
+            modules.push_str(module);
+        } else if !modules.split(',').any(|it| it == module) {
+            modules.extend([",", module]);
+        }
+    }
+
+    /// Returns the modules whose requirements are installed in addition to the command's own.
+    pub fn added_modules(&self) -> Vec<&str> {
+        let requested = self.environment.get(ADDED_PACKAGES_VARIABLE);
+        let requested = requested.into_iter().flat_map(|modules| modules.split(','));
+        requested.chain(self.engine_modules().iter().copied()).collect()
+    }
+
+    /// Returns whether process 0 serves pages to browsers, as an app or as an engine's UI.
+    pub fn serves_pages(&self) -> bool {
+        self.app || self.engine.is_some()
     }
 
     /// Returns the Jupyter notebook that the command runs, if any. With an image, `argv` goes to

@@ -37,6 +37,7 @@ mod cycle;
 mod dedicated;
 mod deploy;
 mod engine;
+mod engine_nodes;
 mod events;
 mod excluded;
 mod explain;

@@ -5,11 +5,13 @@
 //! limit of an argument or environment variable.
 
 use std::collections::BTreeMap;
+use std::num::NonZeroU32;
 
 use api::Name;
 use api::config::StoreSection;
 use api::spec::buckets::{OutputFormat, OutputSpec, PublishTime, SAVED_OUTPUT};
-use api::spec::command::CommandSpec;
+use api::spec::command::{CommandSpec, FEATURES_MODULE};
+use api::units::ByteSize;
 use coordinator_core::kinds::Kind;
 use coordinator_core::kinds::feature_group::{
     Feature, FeatureGroup, FeatureGroupRecord, display_title, name_from_title,
@@ -21,7 +23,6 @@ use store::{BucketBackend, FileTree, Store, StoreError, save_source};
 use crate::client::ClusterClient;
 use crate::error::{ClientError, Result};
 
-const PYTHON_MODULE: &str = "features";
 const TASK_FILE: &str = "task.json";
 /// The folder among the command's saved files that holds the result.
 pub const RESULT_FOLDER: &str = "output/result";
@@ -40,6 +41,10 @@ pub struct OfflineTask<'a> {
     pub channels: BTreeMap<String, String>,
     /// The bucket folder that receives the result.
     pub output: Option<String>,
+    /// The number of processes among which a join is split.
+    pub ranks: Option<NonZeroU32>,
+    /// The memory of each process.
+    pub memory: Option<ByteSize>,
 }
 
 /// The summary that the command writes when it finishes.
@@ -142,7 +147,7 @@ async fn read_json_file<T: for<'a> Deserialize<'a>>(
 /// # Errors
 /// If the store cannot be read.
 pub async fn read_task(store: &Store, command: &CommandSpec) -> Result<Value, StoreError> {
-    let source = command.source.as_ref().filter(|_| command.module() == Some(PYTHON_MODULE));
+    let source = command.source.as_ref().filter(|_| command.module() == Some(FEATURES_MODULE));
     let Some(source) = source else { return Ok(Value::Null) };
     let tree = FileTree::load_source(store, source).await?;
     Ok(read_json_file(store, &tree, TASK_FILE).await?.unwrap_or_default())
@@ -177,7 +182,7 @@ impl ClusterClient {
         &self,
         store_config: &StoreSection,
         name: Name,
-        OfflineTask { mut task, groups, mut channels, output }: OfflineTask<'_>,
+        OfflineTask { mut task, groups, mut channels, output, ranks, memory }: OfflineTask<'_>,
     ) -> Result<CommandSpec, OfflineTaskError> {
         let mut group_descriptions = Vec::new();
         if let Some(uri) = output
@@ -226,11 +231,13 @@ impl ClusterClient {
             form: OutputFormat::Objects,
             when: PublishTime::UnlessFailed,
         });
-        Ok(CommandSpec {
+        let mut command = CommandSpec {
             source: Some(source),
             channels,
             outputs: output.into_iter().collect(),
-            ..CommandSpec::from_module(name, PYTHON_MODULE, [TASK_FILE])
-        })
+            ..CommandSpec::from_module(name, FEATURES_MODULE, [TASK_FILE])
+        };
+        command.partition_over(ranks.unwrap_or(NonZeroU32::MIN), memory);
+        Ok(command)
     }
 }

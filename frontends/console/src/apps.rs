@@ -103,7 +103,7 @@ async fn query_leader(options: &ConsoleOptions, name: &str) -> Result<AppLocatio
             ClientError::NotFound(_) => AppError::Gone(format!("there is no app `{name}`")),
             error => AppError::Failed(error.to_string()),
         })?;
-    if !matches!(&command.spec, WorkloadSpec::Command(spec) if spec.app && spec.name.as_str() == name)
+    if !matches!(&command.spec, WorkloadSpec::Command(spec) if spec.serves_pages() && spec.name.as_str() == name)
     {
         return Err(AppError::Gone(format!("the command `{name}` is not an app")));
     }

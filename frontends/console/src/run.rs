@@ -5,9 +5,9 @@ mod mesh;
 mod overview;
 mod timeline;
 
-use api::display;
 use api::records::{CheckpointRecord, KIND_JOB, KIND_MODEL, Phase};
 use api::tracking::KIND_RUN;
+use api::{WorkloadSpec, display};
 use axum::extract::Path;
 use coordinator_core::kinds::run::Run;
 use maud::{Markup, html};
@@ -60,6 +60,11 @@ async fn render_page(context: &RequestContext, id: &str, tab: &str) -> Result<Pa
         }
         (crate::start::job::rerun_buttons(context, &run))
         (crate::notebook_run::button(&run))
+        @if let Some((WorkloadSpec::Command(spec), status)) = &run.workload
+            && let Some(engine) = spec.engine.filter(|_| status.app.is_some())
+            && context.may_change(run.kind, id) {
+            a.button href={ "/apps/" (spec.name) } target="_blank" rel="noopener" { "Open " (engine) " UI" }
+        }
         (actions::action_buttons(context, run.kind, id, run.phase))
     };
 

@@ -2,6 +2,8 @@
 
 mod program;
 
+use std::num::NonZeroU32;
+
 use api::Name;
 use api::protocol::command::{ApplyRequest, Precondition};
 use api::records::Phase;
@@ -39,6 +41,10 @@ pub struct CreateMonitorArgs {
     /// that the model has not seen.
     #[arg(long, value_name = "URI")]
     pub baseline: String,
+    /// For data: split the baseline among N processes, on different hosts if possible. More than
+    /// one needs Java [default: 1].
+    #[arg(long, value_name = "N")]
+    pub ranks: Option<NonZeroU32>,
     /// The property to monitor: drift in requests and responses, prediction quality, bias, or drift
     /// in feature attributions.
     #[arg(long, default_value = "data", value_parser = enum_parser::<MonitorSubject>(&SUBJECTS))]
@@ -129,13 +135,21 @@ pub fn build_request(
     }
 
     let problem = PROBLEM_TYPES.iter().find(|(name, _)| Some(*name) == args.problem.as_deref());
-    let (baseline, check_command) = program::build_monitor_commands(
+    let (mut baseline, check_command) = program::build_monitor_commands(
         subject,
         &name,
         &args.baseline,
         &args.columns,
         problem.map(|it| it.1),
     )?;
+    let ranks = args.ranks.unwrap_or(NonZeroU32::MIN);
+    if ranks.get() > 1 && subject != MonitorSubject::Data {
+        return Err(RequestError::usage(
+            "--ranks is only for --watch data: the other baselines send their rows to the model",
+        ));
+    }
+    baseline.command.partition_over(ranks, None);
+
     let default_labels_uri =
         || format!("{default_bucket_uri}labels/{}", args.endpoint.to_lowercase());
     let output = args.output.clone().unwrap_or_else(|| format!("{default_bucket_uri}monitors"));

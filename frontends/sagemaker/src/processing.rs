@@ -9,6 +9,7 @@ use api::Name;
 use api::job::RankCount;
 use api::protocol::query::{Condition, Operator};
 use api::spec::command::{CommandSpec, KIND_COMMAND, ProcessingPaths};
+use api::spec::data_engine::DataEngine;
 use coordinator_core::kinds::analysis::{BIAS_MODULE, CLARIFY_MODULE};
 use serde_json::{Value, json};
 use store::{EXIT_MESSAGE_FILE, FileTree};
@@ -24,6 +25,8 @@ pub(crate) const OPERATIONS: [&str; 4] =
     ["CreateProcessingJob", "DescribeProcessingJob", "ListProcessingJobs", "StopProcessingJob"];
 
 const JOB_NAME_FIELD: &str = "ProcessingJobName";
+/// The entry point of AWS's Spark image, which `python/cohort/engines/spark` implements.
+const SPARK_ENTRYPOINT: &str = "smspark-submit";
 const MAX_CLARIFY_CONFIG_BYTES: u64 = 1 << 20;
 
 pub(crate) async fn handle_operation(
@@ -132,7 +135,13 @@ pub(crate) async fn build_command(
             let command = CommandSpec::from_module(id, module, Vec::<String>::new());
             (CommandSpec { sagemaker: true, note, ..command }, NonZeroU32::MIN)
         }
-        None => (images::build_command(image, environment.as_ref(), id, argv), instance_count),
+        None => {
+            // A user's own image brings its own `smspark-submit`.
+            let runs_spark = environment.is_some() && argv[0] == SPARK_ENTRYPOINT;
+            let engine = runs_spark.then_some(DataEngine::Spark);
+            let command = images::build_command(image, environment.as_ref(), id, argv);
+            (CommandSpec { engine, ..command }, instance_count)
+        }
     };
 
     // The job reads the request from a file, in which the SDK expects this field.

@@ -21,6 +21,7 @@ from pathlib import Path
 
 import duckdb
 
+from ..distributed import open_partitioned_database
 from ..files import InputError
 from ..reading import Database
 from .job import Job, Json
@@ -31,13 +32,15 @@ MEMORY_MIB = 1024
 def run(task: Json, channels: dict[str, Path], output: Path) -> Json:
     """Runs a task and returns its summary."""
     (output / "result").mkdir(parents=True, exist_ok=True)
+    # Give DuckDB half of the job's memory.
+    memory_mib = int(os.environ.get("COHORT_MEMORY", "0")) >> 21 or MEMORY_MIB
     with (
         tempfile.TemporaryDirectory(prefix="features-") as folder,
-        Database(Path(folder), memory=MEMORY_MIB) as db,
+        open_partitioned_database(Path(folder)) or Database(Path(folder), memory_mib) as db,
     ):
         job = Job(task, db, channels, output / "result")
         try:
-            # Import on demand: only Athena queries need sqlglot, which is slow to load.
+            # Import on demand: only queries need sqlglot, which is slow to load.
             importlib.import_module(f"{__package__}.{task['do']}").run(job)
         except (InputError, duckdb.Error) as error:
             message = " ".join(str(error).partition("\n\nLINE")[0].split())

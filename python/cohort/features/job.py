@@ -11,9 +11,9 @@ from pathlib import Path
 from typing import Any
 
 from ..files import InputError, format_list, format_value
-from ..monitor.tables import sql_path_list
 from ..reading import Database, Frame, literal, quoted, read
 from ..reading.database import NUMERIC_TYPES
+from .time_spans import ALL_TIME, TimeSpan, list_files
 
 Json = dict[str, Any]
 # Feature types mapped to SQL types, and to the table reader's types.
@@ -92,8 +92,8 @@ class Job:
     def groups(self) -> list[FeatureGroup]:
         return [FeatureGroup(**it) for it in self.task["groups"]]
 
-    def history(self, group: FeatureGroup) -> str:
-        """Returns a query for every record written to a group."""
+    def history(self, group: FeatureGroup, span: TimeSpan = ALL_TIME) -> str:
+        """Returns a query for every record written to a group, but may omit those outside `span`."""
         columns = {it["name"]: sql_type(it) for it in group.features} | METADATA_COLUMNS
         null_columns = (
             f"CAST(NULL AS {column_type}) AS {quoted(name)}"
@@ -102,10 +102,9 @@ class Job:
         query = f"SELECT {', '.join(null_columns)} WHERE false"
 
         folder = self.channels[group.channel] if group.channel else None
-        if folder and (files := sorted(folder.rglob("*.parquet"))):
+        if folder and (files := list_files(folder, span)):
             # Older files lack the features that were added later.
-            scan = f"read_parquet({sql_path_list(files)}, union_by_name = true, hive_partitioning = false)"
-            query += f" UNION ALL BY NAME FROM {scan}"
+            query += f" UNION ALL BY NAME FROM {self.db.scan_parquet(files)}"
         return f"SELECT {', '.join(map(quoted, columns))} FROM ({query})"
 
     def check_offline(self, group: FeatureGroup) -> None:
@@ -179,7 +178,7 @@ class Job:
             self.reject_first_match(
                 frame, time_column, f"abs({column.sql}) >= {MAX_EPOCH_SECONDS}", hint
             )
-            (latest_time,) = self.db.one(f"SELECT max({column.sql}) FROM {frame.sql}")
+            (latest_time,) = self.db.reduce(frame.sql, [(f"max({column.sql})", "max")])
             if (
                 date_format != EPOCH_SECONDS_FORMAT
                 and latest_time is not None
@@ -217,28 +216,25 @@ class Job:
         is_date = f"regexp_full_match({digits}, {literal('|'.join(NUMERIC_DATE_PATTERNS))})"
         # Spreadsheets count days from 1900, so this range covers the years 1954 to 2091.
         is_serial = f"{column.sql} BETWEEN 20000 AND 70000"
-        distinct_values = f"SELECT DISTINCT {column.sql} FROM (FROM {frame.sql} LIMIT 100000)"
+        first_values = self.db.first_rows(f"SELECT {column.sql} FROM {frame.sql}", 100_000)
+        distinct_values = f"SELECT DISTINCT {column.sql} FROM {first_values}"
 
         (are_dates,) = self.db.one(
             f"SELECT avg(({is_date})::INTEGER) > 0.5 FROM ({distinct_values})"
         )
-        (are_serial,) = self.db.one(f"SELECT bool_and({is_serial}) FROM {frame.sql}")
+        (are_serial,) = self.db.reduce(frame.sql, [(f"bool_and({is_serial})", "bool_and")])
         return is_date if are_dates else is_serial if are_serial else None
 
     def reject_first_match(self, frame: Frame, name: str, condition: str, hint: str) -> None:
         value = f"CAST({frame.columns[name].sql} AS VARCHAR)"
         query = f"SELECT place, {value} FROM {frame.sql} WHERE {condition} ORDER BY place LIMIT 1"
-        for row_index, text in self.db.all(query):
+        for row_index, text in self.db.all(f"FROM {self.db.first_rows(query, 1)}"):
             problem = "is empty" if text is None else f"is {format_value(text)}"
             raise InputError(f"row {row_index + 1}: {format_value(name)} {problem}: {hint}")
 
     def write(self, query: str) -> None:
         """Writes the result as CSV or Parquet."""
-        file = self.folder / self.task["file"]
-        file_format = "parquet" if file.suffix == ".parquet" else "csv, HEADER"
-        (self.rows,) = self.db.one(
-            f"COPY ({query}\n) TO {literal(str(file))} (FORMAT {file_format})"
-        )
+        self.rows = self.db.copy_to(query, self.folder / self.task["file"])
 
 
 def find_column(names: Sequence[str], name: str) -> str:

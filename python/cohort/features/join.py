@@ -1,38 +1,48 @@
 """Point-in-time joins: each row gets the features that the online store held for its ID at its time."""
 
 from ..files import InputError, format_list, format_value
+from ..monitor.partitions import PARTITION_MACRO
 from ..reading import quoted, zones
-from .job import READER_TYPES, FeatureGroup, Job, epoch_micros_sql, find_column
+from .job import READER_TYPES, SQL_TYPES, FeatureGroup, Job, epoch_micros_sql, find_column
+from .time_spans import span_of_join
 
 
 def look_up_features(job: Job, group: FeatureGroup, rows: str, features: list[str]) -> str:
-    """Creates a table with the features f0, f1, … of each matching row, and returns its name.
+    """Returns SQL for the features f0, f1, … of each matching row, in that row's partition.
 
     `rows` has the columns `place` (the row index, which keys the result), `id` and `moment` (the time).
     """
+    db = job.db
     event_time = epoch_micros_sql(quoted(group.event_time), group.type_of(group.event_time))
     columns = [f"{quoted(group.identifier)} AS id", f"{event_time} AS moment"]
     columns += ["is_deleted", "api_invocation_time"]
     columns += [f"{quoted(name)} AS f{index}" for index, name in enumerate(features)]
-    events = f"(SELECT {', '.join(columns)} FROM ({job.history(group)}))"
     max_age = group.ttl_seconds if job.task["max_age"] is None else job.task["max_age"]
+    first_us, last_us = db.reduce(rows, [("min(moment)", "min"), ("max(moment)", "max")])
+    history = job.history(group, span_of_join(first_us, last_us, max_age))
+
+    events = db.by_key(f"SELECT {', '.join(columns)} FROM ({history})", ["id"])
+    id_type = SQL_TYPES[group.type_of(group.identifier)]
+    requests = f"SELECT place, {PARTITION_MACRO} AS home, id::{id_type} AS id, moment FROM {rows}"
 
     # The ASOF join sorts all events, so select only their IDs and times.
-    table = f"found{next(job.db.numbers)}"
-    job.db.all(
-        f"CREATE TABLE {table} AS SELECT r.place, e.id, e.moment FROM {rows} r "
+    name = f"found{next(db.numbers)}"
+    matches = db.cache(
+        name,
+        f"SELECT r.place, r.home, e.id, e.moment FROM {db.by_key(requests, ['id'])} r "
         f"ASOF JOIN {events} e ON r.id = e.id AND r.moment >= e.moment"
-        + ("" if max_age is None else f" WHERE r.moment - e.moment <= {round(max_age * 1e6)}")
+        + ("" if max_age is None else f" WHERE r.moment - e.moment <= {round(max_age * 1e6)}"),
     )
 
     # For equal event times, the last record written wins. A deletion only takes effect if its event time is later
     # than the record's.
     order = "PARTITION BY place ORDER BY is_deleted, api_invocation_time DESC"
-    job.db.all(
-        f"CREATE TABLE {table}_values AS FROM {table} JOIN {events} USING (id, moment) "
-        f"QUALIFY row_number() OVER ({order}) = 1 AND NOT is_deleted"
+    values = db.cache(
+        f"{name}_values",
+        f"FROM {matches} JOIN {events} USING (id, moment) "
+        f"QUALIFY row_number() OVER ({order}) = 1 AND NOT is_deleted",
     )
-    return f"{table}_values"
+    return db.shuffle(f"FROM {values}", "home")
 
 
 def run(job: Job) -> None:
@@ -79,9 +89,10 @@ def run(job: Job) -> None:
         rows = (
             f"(SELECT place, {frame.columns[key].sql} AS id, {row_time} AS moment FROM {frame.sql})"
         )
-        matches_table = look_up_features(job, group, rows, features)
-        from_clause += f" LEFT JOIN {matches_table} ON r.place = {matches_table}.place"
-        (match_counts[group.name],) = job.db.one(f"SELECT count(*) FROM {matches_table}")
+        matches = look_up_features(job, group, rows, features)
+        alias = f"m{next(job.db.numbers)}"
+        from_clause += f" LEFT JOIN {matches} {alias} ON r.place = {alias}.place"
+        match_counts[group.name] = job.db.count(matches)
 
         for index, feature in enumerate(features):
             # Endpoints that look up features must name them the same way.
@@ -93,7 +104,7 @@ def run(job: Job) -> None:
                     f"two columns would be named {format_value(name)}: join in two steps"
                 )
             used_names.add(name.lower())
-            columns[name] = f"{matches_table}.f{index}"
+            columns[name] = f"{alias}.f{index}"
 
     for name in {find_column(list(columns), it) for it in excluded_features}:
         del columns[name]

@@ -8,8 +8,10 @@ from collections.abc import Mapping
 from functools import partial
 from pathlib import Path
 
+from ..distributed import open_partitioned_database
 from ..files import InputError, format_count, format_list
-from ..reading import Column, Database, Frame, literal, zones
+from ..monitor.tables import scale_with_threads
+from ..reading import Column, Database, Frame, zones
 from . import model
 from .engine import (
     StepRunner,
@@ -24,7 +26,7 @@ from .profile import profile_table
 from .settings import Settings
 from .table import SPLIT_NAMES, FlowTable
 
-# DuckDB's memory limit, which keeps the whole process below 500 MB.
+# DuckDB's memory limit, which keeps the whole process below 500 MB on four cores.
 MEMORY_MIB = 256
 
 
@@ -52,10 +54,8 @@ def write(table: FlowTable, flow: Settings, folder: Path, notes: list[str]) -> d
     extension = flow.get("format") or "csv"
     row_counts = {}
     columns = table.ordered()
-    options = "FORMAT parquet, WRITE_BLOOM_FILTER false"
     if extension == "csv":
         columns = {name: format_for_csv(it) for name, it in columns.items()}
-        options = f"FORMAT csv, HEADER {flow.get('header') is not False}"
     elif zoned_columns := [name for name, it in columns.items() if it.offset]:
         notes.append(
             f"Parquet has the times of {format_list(zoned_columns)} in UTC; CSV keeps their offsets"
@@ -64,9 +64,11 @@ def write(table: FlowTable, flow: Settings, folder: Path, notes: list[str]) -> d
 
     for name in table.parts or ["data"]:
         rows = f"(FROM {table.sql} WHERE part = {SPLIT_NAMES.index(name) if table.parts else 0})"
-        file = literal(str(folder / f"{name}.{extension}"))
-        (row_counts[name],) = table.db.one(
-            f"COPY ({Frame(rows, columns, 0).named()}) TO {file} ({options})"
+        row_counts[name] = table.db.copy_to(
+            Frame(rows, columns, 0).named(),
+            folder / f"{name}.{extension}",
+            has_header=flow.get("header") is not False,
+            options="WRITE_BLOOM_FILTER false",
         )
         if not row_counts[name]:
             raise InputError(f"no row is left for `{name}`")
@@ -98,7 +100,7 @@ def run_attempt(
     # Avoid /tmp, which may be in memory, and the output's parent, which is uploaded to the store.
     with (
         tempfile.TemporaryDirectory(dir=model_dir.parent) as scratch,
-        Database(Path(scratch), memory_mib) as db,
+        open_partitioned_database(Path(scratch)) or Database(Path(scratch), memory_mib) as db,
     ):
         frames = {}
         for name in source_settings(flow):
@@ -150,7 +152,7 @@ def main() -> None:
     output = Path(environment["CLUSTER_OUTPUT_DIR"])
     model_dir = Path(environment["CLUSTER_MODEL_DIR"])
     # Give DuckDB half of the job's memory, in MiB.
-    memory_mib = int(environment.get("COHORT_MEMORY", 0)) >> 21 or MEMORY_MIB
+    memory_mib = int(environment.get("COHORT_MEMORY", 0)) >> 21 or scale_with_threads(MEMORY_MIB)
 
     try:
         report = run(flow, paths, output, model_dir, memory_mib)

@@ -14,8 +14,8 @@ from ..reading.database import NUMERIC_TYPES
 from .conversion import constant_sql
 from .settings import Settings
 from .statistics import (
+    ColumnStatistics,
     category_index_sql,
-    column_stats,
     empty_column_error,
     most_frequent,
     quantiles,
@@ -210,7 +210,7 @@ def formula(table: FlowTable, settings: Settings) -> None:
     table.extend(new_expressions)
     table.show(table.columns | new_columns)
     # Evaluate now, so that any error is attributed to this step.
-    table.db.one(f"SELECT count({new_columns[name].sql}) FROM {table.sql}")
+    table.db.count(table.sql, new_columns[name].sql)
 
 
 def fill(table: FlowTable, settings: Settings) -> None:
@@ -225,7 +225,7 @@ def fill(table: FlowTable, settings: Settings) -> None:
         )
         return
 
-    means = column_stats(table, columns) if method == "mean" else {}
+    stats = ColumnStatistics(table, columns)
     for name, column in columns.items():
         column_type = column.type
         if method == "value":
@@ -242,7 +242,9 @@ def fill(table: FlowTable, settings: Settings) -> None:
                 raise empty_column_error(name)
             value = literal(top_values[0][0])
         else:
-            value = double_literal(means[name].mean if means else quantiles(table, name, [0.5])[0])
+            value = double_literal(
+                stats.means[name] if method == "mean" else quantiles(table, name, [0.5])[0]
+            )
             column_type = "number"
 
         new_columns[name] = [(name, f"coalesce({column.sql}, {value})", column_type)]
@@ -310,7 +312,7 @@ def encode(table: FlowTable, settings: Settings) -> None:
         elif method == "ordinal":
             new_columns[name] = [(name, category_index_sql(column.sql, values), "integer")]
         else:
-            (total,) = table.db.one(f"SELECT count({column.sql}) FROM {rows}")
+            total = table.db.count(rows, column.sql)
             count = f"coalesce({list(counts.values())}[{category_index_sql(column.sql, values)} + 1], 0)"
             new_columns[name] = [
                 (name, f"CASE WHEN {column.sql} IS NOT NULL THEN {count} / {total} END", "number")
@@ -323,17 +325,17 @@ def scale(table: FlowTable, settings: Settings) -> None:
     method = settings["method"]
     columns = table.selected_columns(settings, NUMERIC_TYPES)
     new_columns = dict[str, list[NewColumn]]()
-    stats = column_stats(table, columns) if method != "robust" else {}
+    stats = ColumnStatistics(table, columns)
     for name, column in columns.items():
         if method == "robust":
             low, centre, high = quantiles(table, name, [0.25, 0.5, 0.75])
             width = high - low
         elif method == "standard":
-            centre = stats[name].mean
-            width = stats[name].deviation
+            centre = stats.means[name]
+            width = stats.deviations[name]
         else:
-            centre = stats[name].minimum
-            width = stats[name].maximum - stats[name].minimum
+            centre, maximum = stats.ranges[name]
+            width = maximum - centre
         new_columns[name] = [
             (
                 name,
@@ -353,11 +355,12 @@ def bin(table: FlowTable, settings: Settings) -> None:
     if not 2 <= bin_count <= MAX_BINS:
         raise InputError(f"found {format_count(bin_count, 'interval')}, expected 2 to {MAX_BINS}")
 
-    stats = column_stats(table, columns) if method == "width" else {}
+    stats = ColumnStatistics(table, columns)
     for name, column in columns.items():
         if method == "width":
-            bin_width = (stats[name].maximum - stats[name].minimum) / bin_count
-            edges = [stats[name].minimum + index * bin_width for index in range(1, bin_count)]
+            minimum, maximum = stats.ranges[name]
+            bin_width = (maximum - minimum) / bin_count
+            edges = [minimum + index * bin_width for index in range(1, bin_count)]
         else:
             edges = settings.get("edges") or quantiles(
                 table, name, [it / bin_count for it in range(1, bin_count)]
@@ -429,7 +432,7 @@ def text(table: FlowTable, settings: Settings) -> None:
             if method == "replace":
                 check_replacement(settings.get("with", ""), group_count)
                 # Evaluate now, so that an error in `with` is attributed to this step.
-                table.db.one(f"SELECT count({sql}) FROM {table.sql}")
+                table.db.count(table.sql, sql)
 
     table.change(new_columns, method in ("length", "words"))
 
@@ -455,13 +458,13 @@ def outliers(table: FlowTable, settings: Settings) -> None:
             "the outlier limits need a positive distance, or a `share` between 0 and 0.5"
         )
 
-    stats = column_stats(table, columns) if method == "deviation" else {}
+    stats = ColumnStatistics(table, columns)
     new_columns = dict[str, list[NewColumn]]()
     in_range_conditions = []
     for name, column in columns.items():
         if method == "deviation":
-            low = high = stats[name].mean
-            margin = settings["deviations"] * stats[name].deviation
+            low = high = stats.means[name]
+            margin = settings["deviations"] * stats.deviations[name]
         else:
             tail_fraction = settings.get("share", 0.25)
             low, high = quantiles(table, name, [tail_fraction, 1 - tail_fraction])

@@ -63,8 +63,10 @@ def convert_with_reader(table: FlowTable, name: str, settings: Settings) -> Colu
     text = f"{column.sql}::VARCHAR"
     raw_file = db.new_file("jsonl")
     converted_file = db.new_file("csv")
+    # The format is inferred from all values, so one process reads them.
+    values = db.gather(f"SELECT {text} AS value FROM {table.sql}", is_large=True)
     db.all(
-        f"COPY (SELECT json_object({literal(name.strip())}, {text}) FROM {table.sql}) "
+        f"COPY (SELECT json_object({literal(name.strip())}, value) FROM {values}) "
         f"TO {literal(str(raw_file))} (FORMAT csv, HEADER false, QUOTE '', DELIMITER '\x01')"
     )
 
@@ -100,7 +102,8 @@ def convert_with_reader(table: FlowTable, name: str, settings: Settings) -> Colu
         return ", ".join(f"{sql} AS {alias}" for sql, alias in pairs)
 
     # Preserve the row index, `place`, because it determines the split.
-    joined_rows = f"{table.sql} POSITIONAL JOIN {read_csv_sql(converted_file, {'cell': 'VARCHAR'})}"
+    cells = db.align(read_csv_sql(converted_file, {"cell": "VARCHAR"}), table.sql)
+    joined_rows = f"{table.sql} POSITIONAL JOIN {cells}"
     stored_table, _ = db.keep(
         f"SELECT {table.held()}, place AS own, {select_list('cell')} FROM {joined_rows}"
     )
@@ -127,7 +130,8 @@ def rewrite_location(table: FlowTable, message: str, file: str) -> str:
     """Replaces references to a temporary file in the reader's message with source row numbers."""
 
     def source_row(match: re.Match[str]) -> str:
-        query = f"SELECT place FROM {table.sql} LIMIT 1 OFFSET {int(match[1]) - 1}"
+        places = table.db.gather(f"SELECT place FROM {table.sql} LIMIT {match[1]}", is_large=True)
+        query = f"FROM {places} LIMIT 1 OFFSET {int(match[1]) - 1}"
         return f"row {table.db.one(query)[0] + 1}"
 
     file_pattern = rf"`?{re.escape(file)}`?"

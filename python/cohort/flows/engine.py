@@ -14,6 +14,7 @@ import duckdb
 from ..files import InputError, format_list, format_value
 from ..reading import Database, Frame, read
 from ..reading.database import format_database_error
+from ..reading.exports import is_server_uri
 from . import columns, conversion, joins, rows
 from .settings import Settings, load_step_schema, resolve_settings, step_fields
 from .table import FlowTable
@@ -93,9 +94,9 @@ def read_source(
     settings = source_settings(flow)[name]
     with attribute_errors(0, f"table `{name}`"):
         options = resolve_settings(
-            load_step_schema()["source"], {**settings, "uri": str(path)} if path else settings, []
+            load_step_schema()["source"], {"uri": str(path), **settings} if path else settings, []
         )
-        if not path and not options["uri"].startswith(("postgresql://", "postgres://")):
+        if not path and not is_server_uri(options["uri"]):
             raise InputError("its files are missing")
 
         options["mentions"] = json.dumps(flow)

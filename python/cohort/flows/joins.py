@@ -10,6 +10,8 @@ from .table import FlowTable
 
 # Tables up to this size are inlined as constants, since a join would store and sort all rows.
 SMALL_ROWS = 20_000
+# A table up to this size is sent whole to each partition.
+MAX_REPLICATED_CELLS = 5_000_000
 # Limit for serving, because the model stores a copy of the joined table.
 MAX_SERVED_ROWS = 2_000_000
 
@@ -43,11 +45,11 @@ def join_via_constants(
     """Joins a small table whose key `k0` is unique, by indexing into constant lists."""
     db = table.db
     key_enum = f"keys{next(table.numbers)}"
-    db.all(f"CREATE TYPE {key_enum} AS ENUM (SELECT k0::VARCHAR FROM {rows})")
+    db.define(f"CREATE TYPE {key_enum} AS ENUM (SELECT k0::VARCHAR FROM {rows})")
     index = f"enum_code(TRY_CAST({key}::VARCHAR AS {key_enum}))::INTEGER + 1"
     order = f"enum_code(k0::VARCHAR::{key_enum})"
     for column in added_columns:
-        db.all(f"SET VARIABLE {column} = (SELECT list({column} ORDER BY {order}) FROM {rows})")
+        db.define(f"SET VARIABLE {column} = (SELECT list({column} ORDER BY {order}) FROM {rows})")
 
     values = "".join(f", getvariable('{it}')[{key_enum}] AS {it}" for it in added_columns)
     table.sql = f"(SELECT *{values} FROM (SELECT *, {index} AS {key_enum} FROM {table.sql}))"
@@ -92,6 +94,13 @@ def serve(
     table.serving_sql = f"(SELECT *, {', '.join(typed_columns)} FROM ({lookup_query}))"
 
 
+def comparable_keys(pairs: list[tuple[Column, Column]]) -> tuple[list[str], list[str]]:
+    """Returns SQL for the left and the right keys, with the types in which they are compared."""
+    casts = ["" if left.type == right.type else "::DOUBLE" for left, right in pairs]
+    left_keys = [left.sql + cast for (left, _), cast in zip(pairs, casts, strict=True)]
+    return left_keys, [f"k{index}{cast}" for index, cast in enumerate(casts)]
+
+
 def join(table: FlowTable, settings: Settings) -> None:
     db = table.db
     name = settings["table"]
@@ -127,10 +136,17 @@ def join(table: FlowTable, settings: Settings) -> None:
     join_condition = " AND ".join(f"{left.sql} = k{index}" for index, (left, _) in enumerate(pairs))
     key_list = ", ".join(right_keys)
 
-    duplicates_query = (
-        f"SELECT concat_ws(', ', {key_list}) FROM {rows} GROUP BY {key_list} HAVING count(*) > 1"
-    )
-    (duplicate_key,) = db.one(f"SELECT min(key) FROM ({duplicates_query}) t(key)")
+    cell_count = right_table.rows * len(right_table.columns)
+    if right_table.rows <= SMALL_ROWS or cell_count <= MAX_REPLICATED_CELLS:
+        rows = db.replicate(f"FROM {rows}")
+        candidates = rows
+    else:
+        left_keys, cast_right_keys = comparable_keys(pairs)
+        candidates = db.matching_rows(rows, cast_right_keys, table.sql, left_keys)
+
+    key_rows = db.by_key(f"SELECT {key_list} FROM {rows}", list(right_keys))
+    duplicates_query = f"SELECT concat_ws(', ', {key_list}) FROM {key_rows} GROUP BY {key_list} HAVING count(*) > 1"
+    (duplicate_key,) = db.reduce(f"({duplicates_query}) t(key)", [("min(key)", "min")])
     if duplicate_key is not None:
         table.unservable_reason = (
             table.unservable_reason
@@ -152,11 +168,9 @@ def join(table: FlowTable, settings: Settings) -> None:
         if has_simple_key and right_table.rows <= SMALL_ROWS
         else ("ANTI", "NULL")
     )
-    matches = dict(
-        db.all(
-            f"SELECT {group}, count(*) FROM {table.sql} {join_type} JOIN {rows} ON {join_condition} GROUP BY 1"
-        )
-    )
+    joined_rows = f"{table.sql} {join_type} JOIN {candidates} ON {join_condition}"
+    counts = db.gather(f"SELECT {group} AS match, count(*) AS n FROM {joined_rows} GROUP BY 1")
+    matches = dict(db.all(f"SELECT match, sum(n) FROM {counts} GROUP BY 1"))
     unmatched_count = matches.pop(None, 0)
     if unmatched_count:
         table.notes.append(f"no match in `{name}` for {format_count(unmatched_count, 'row')}")
@@ -180,5 +194,5 @@ def join(table: FlowTable, settings: Settings) -> None:
     else:
         order = "place" if duplicate_key is None else "place, their_place"
         table.store(
-            f"{table.sql} {settings['how']} JOIN {rows} ON {join_condition} ORDER BY {order}"
+            f"{table.sql} {settings['how']} JOIN {candidates} ON {join_condition} ORDER BY {order}"
         )

@@ -26,7 +26,8 @@ def columns_accepting_fractions(table: FlowTable, required_columns: list[str]) -
 
     # Long integers are IDs, and DOUBLE would change their last digits.
     checks = ", ".join(f"max(abs({columns[it].sql}::DOUBLE)) > 1e12" for it in names)
-    are_long = table.db.one(f"SELECT {checks} FROM (FROM {table.source.sql} LIMIT 10000)")
+    values = f"SELECT {', '.join(columns[it].sql for it in names)} FROM {table.source.sql}"
+    are_long = table.db.one(f"SELECT {checks} FROM {table.db.first_rows(values, 10_000)}")
     return [name for name, is_long in zip(names, are_long, strict=True) if not is_long]
 
 
@@ -69,7 +70,7 @@ def save(table: FlowTable, folder: Path) -> list[str]:
     with closing(sqlite3.connect(folder / JOINED_TABLES_FILE)) as lookup_db, lookup_db:
         lookup_db.execute("CREATE TABLE joined (key TEXT PRIMARY KEY, cells TEXT) WITHOUT ROWID")
         for query in table.lookups:
-            cursor = table.db.connection.execute(query)
+            cursor = table.db.connection.execute(f"FROM {table.db.gather(query, is_large=True)}")
             while batch := cursor.fetchmany(10_000):
                 lookup_db.executemany("INSERT INTO joined VALUES (?, ?)", batch)
 

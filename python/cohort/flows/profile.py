@@ -222,7 +222,8 @@ def profile_table(table: FlowTable) -> Settings:
         rows = f"(FROM {rows} WHERE hash(place) < {SAMPLE_ROWS * 2**64 // table.rows})"
 
     columns = ", ".join(it.sql for it in table.columns.values())
-    cells = table.db.connection.execute(f"SELECT {columns} FROM {rows}").fetchnumpy()
+    sample = table.db.gather(f"SELECT {columns} FROM {rows}")
+    cells = table.db.connection.execute(f"FROM {sample}").fetchnumpy()
     samples = {name: ColumnSample.of(cells[it.sql]) for name, it in table.columns.items()}
     return {
         "profile": [

@@ -9,6 +9,7 @@ import json
 import duckdb
 
 from ..files import InputError, format_count, format_list, format_value
+from ..monitor.partitions import PARTITION_MACRO
 from ..reading import Column, Frame, literal, zones
 from ..reading.database import NUMERIC_TYPES, unique
 from .columns import check_text_conversions, compile_expression
@@ -63,16 +64,25 @@ def filter(table: FlowTable, settings: Settings) -> None:
 
 def duplicates(table: FlowTable, settings: Settings) -> None:
     columns = table.selected_columns(settings) if "columns" in settings else table.columns
-    first_occurrences = f"SELECT min(place) FROM {table.sql} GROUP BY {', '.join(it.sql for it in columns.values())}"
-    table.store(f"{table.sql} WHERE place IN ({first_occurrences}) ORDER BY place")
+    keys = [it.sql for it in columns.values()]
+    key_list = ", ".join(keys)
+    rows = table.db.by_key(
+        f"SELECT {key_list}, place, {PARTITION_MACRO} AS home FROM {table.sql}", keys
+    )
+
+    # Partitions are in the order of `place`, so the first row is in the lowest one.
+    first_rows = f"SELECT min(place) AS first, min(home) AS home FROM {rows} GROUP BY {key_list}"
+    first_places = f"SELECT first FROM {table.db.shuffle(first_rows, 'home')}"
+    table.store(f"{table.sql} WHERE place IN ({first_places}) ORDER BY place")
 
 
 def sort(table: FlowTable, settings: Settings) -> None:
     direction = "DESC" if settings["descending"] else "ASC"
-    order = ", ".join(
-        f"{it.sql} {direction} NULLS LAST" for it in table.selected_columns(settings).values()
-    )
-    table.store(f"{table.sql} ORDER BY {order}, place")
+    order = [(it.sql, direction) for it in table.selected_columns(settings).values()]
+    order.append(("place", "ASC"))
+
+    rows = table.db.by_range(f"SELECT {table.held()}, place FROM {table.sql}", order)
+    table.store(f"{rows} ORDER BY {', '.join(f'{sql} {it} NULLS LAST' for sql, it in order)}")
 
 
 def replace_with_query(
@@ -104,7 +114,8 @@ def replace_with_query(
 
 def aggregate(table: FlowTable, settings: Settings) -> None:
     names = [*settings["by"], "rows"]
-    group_by = ", ".join(table.column(it).sql for it in settings["by"])
+    keys = [table.column(it).sql for it in settings["by"]]
+    group_by = ", ".join(keys)
     aggregates = ["count(*)"]
     for name in settings.get("columns", ()):
         for function in settings["functions"]:
@@ -114,7 +125,15 @@ def aggregate(table: FlowTable, settings: Settings) -> None:
             )
             names.append(f"{name}_{function}")
 
-    query = f"SELECT {group_by}, {', '.join(aggregates)}, part FROM {table.sql} GROUP BY {group_by}, part ORDER BY {group_by}, part"
+    used_columns = dict.fromkeys(
+        [*keys, *(table.column(it).sql for it in settings.get("columns", ()))]
+    )
+    rows = table.db.by_key(f"SELECT {', '.join(used_columns)}, part FROM {table.sql}", keys)
+    groups = (
+        f"SELECT {group_by}, {', '.join(aggregates)}, part FROM {rows} GROUP BY {group_by}, part"
+    )
+    groups = table.db.by_range(groups, [(it, "ASC") for it in (*keys, "part")])
+    query = f"FROM {groups} ORDER BY {group_by}, part"
     replace_with_query(table, query, names, "it aggregates rows")
 
 
@@ -205,9 +224,13 @@ def drop_rows_of_mixed_groups(table: FlowTable, group_sql: str, part: int, fract
     The groups with the fewest earlier rows go to `part`, until it has `fraction` of the rows that remain.
     """
     key = f"hash({group_sql}::VARCHAR)"
-    counts = (
+    partial_counts = table.db.gather(
         f"SELECT {key} AS group_key, count_if(part = {part}) AS late, count_if(part < {part}) AS early "
-        f"FROM {table.sql} WHERE part <= {part} GROUP BY 1"
+        f"FROM {table.sql} WHERE part <= {part} GROUP BY 1",
+        is_large=True,
+    )
+    counts = (
+        f"SELECT group_key, sum(late) AS late, sum(early) AS early FROM {partial_counts} GROUP BY 1"
     )
     order = f"ORDER BY early / (early + late), {row_hash_sql(table, 'split', 'group_key')}"
     totals = (
@@ -219,7 +242,7 @@ def drop_rows_of_mixed_groups(table: FlowTable, group_sql: str, part: int, fract
         f"AND late_before < {fraction} * (late_before + early_after + early)"
     )
 
-    is_new = f"{key} IN (SELECT group_key FROM {new_groups})"
+    is_new = f"{key} IN (FROM {table.db.replicate(f'SELECT group_key FROM {new_groups}')})"
     table.store(f"{table.sql} WHERE part > {part} OR (part = {part}) = ({is_new}) ORDER BY place")
 
 
@@ -258,7 +281,7 @@ def split(table: FlowTable, settings: Settings) -> None:
             class_sql, count = class_index_sql(table, settings, rows)
         elif method == "group":
             group_column = table.column(settings["column"]).sql
-            rows = f"(SELECT DISTINCT {group_column} FROM {rows})"
+            rows = f"(SELECT v AS {group_column} FROM {table.db.value_counts(rows, group_column)})"
             row_hash = row_hash_sql(table, "split", f"hash({group_column}::VARCHAR)")
 
         def target_counts(sizes: dict[int, int]) -> dict[int, list[int]]:

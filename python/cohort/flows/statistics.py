@@ -3,51 +3,105 @@
 import math
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, NamedTuple
+from fractions import Fraction
+from functools import cached_property
+from typing import Any
 
 from ..files import InputError, format_value
+from ..monitor.partitions import earlier_total_sql
 from ..reading import Column, Database, literal
-from .table import FlowTable
+from .table import FlowTable, double_literal
 
-
-class ColumnStats(NamedTuple):
-    mean: float
-    deviation: float
-    minimum: float
-    maximum: float
+# Terms are scaled to below 2 to this power, so that they fit into a BIGINT.
+FIXED_POINT_BITS = 62
+MAX_DOUBLE_EXPONENT = 1023
 
 
 def empty_column_error(name: str) -> InputError:
     return InputError(f"column {format_value(name)} has no values in the training rows: drop it")
 
 
-def column_stats(table: FlowTable, columns: Mapping[str, Column]) -> dict[str, ColumnStats]:
-    rows = table.training()
-    functions = ("avg", "stddev_pop", "min", "max")
-    aggregate_lists = [
-        ", ".join(f"{function}({it.sql})::DOUBLE" for function in functions)
-        for it in columns.values()
-    ]
-    with table.db.in_order():
-        results = (
-            table.db.one(f"SELECT [{'], ['.join(aggregate_lists)}] FROM {rows}")
-            if aggregate_lists
-            else ()
-        )
+def scale_below(magnitude: float, bits: int) -> float:
+    """Returns the largest power of two that keeps `magnitude` below 2 to the power `bits`."""
+    return math.ldexp(1, min(bits - math.frexp(magnitude)[1], MAX_DOUBLE_EXPONENT))
 
-    for name, values in zip(columns, results, strict=True):
-        if values[0] is None:
-            raise empty_column_error(name)
-    return {name: ColumnStats(*values) for name, values in zip(columns, results, strict=True)}
+
+class ColumnStatistics:
+    """Statistics of numeric columns over the training rows, each computed at its first use.
+
+    Sums of floats depend on their order. These are sums of fixed-point integers, so any number of threads or hosts
+    gives the same bits.
+    """
+
+    def __init__(self, table: FlowTable, columns: Mapping[str, Column]) -> None:
+        self.table = table
+        self.values = {name: f"{it.sql}::DOUBLE" for name, it in columns.items()}
+
+    def reduce(self, aggregates: Mapping[str, Sequence[tuple[str, str]]]) -> dict[str, list[Any]]:
+        """Computes several aggregates for each column, in one pass."""
+        flat_aggregates = [it for of_column in aggregates.values() for it in of_column]
+        results = iter(self.table.db.reduce(self.table.training(), flat_aggregates))
+        return {name: [next(results) for _ in it] for name, it in aggregates.items()}
+
+    def mean_of(self, terms: Mapping[str, str]) -> dict[str, Fraction]:
+        """Averages one scaled term for each column."""
+        totals = self.reduce(
+            {
+                name: [(f"sum(({it})::BIGINT)", "sum"), (f"count({self.values[name]})", "sum")]
+                for name, it in terms.items()
+            }
+        )
+        return {name: Fraction(total, count) for name, (total, count) in totals.items()}
+
+    @cached_property
+    def ranges(self) -> dict[str, tuple[float, float]]:
+        """Each column's minimum and maximum."""
+        extremes = self.reduce(
+            {
+                name: [(f"min({it})", "min"), (f"max({it})", "max")]
+                for name, it in self.values.items()
+            }
+        )
+        for name, (minimum, _) in extremes.items():
+            if minimum is None:
+                raise empty_column_error(name)
+        return {name: (minimum, maximum) for name, (minimum, maximum) in extremes.items()}
+
+    @cached_property
+    def means(self) -> dict[str, float]:
+        scales = {
+            name: scale_below(max(-minimum, maximum), FIXED_POINT_BITS)
+            for name, (minimum, maximum) in self.ranges.items()
+        }
+        terms = {name: f"{self.values[name]} * {double_literal(it)}" for name, it in scales.items()}
+        return {
+            name: float(it / Fraction(scales[name])) for name, it in self.mean_of(terms).items()
+        }
+
+    @cached_property
+    def deviations(self) -> dict[str, float]:
+        scales = dict[str, float]()
+        terms = dict[str, str]()
+        for name, (minimum, maximum) in self.ranges.items():
+            mean = self.means[name]
+            # The whole distance could overflow.
+            half_distance = max(maximum / 2 - mean / 2, mean / 2 - minimum / 2)
+            scales[name] = scale_below(half_distance or mean, FIXED_POINT_BITS // 2 - 1)
+
+            scaled_value = f"{self.values[name]} * {double_literal(scales[name])}"
+            distance = f"({scaled_value} - {double_literal(mean * scales[name])})"
+            terms[name] = f"{distance} * {distance}"
+        return {name: math.sqrt(it) / scales[name] for name, it in self.mean_of(terms).items()}
 
 
 def quantile_brackets(
     db: Database, rows: str, sql: str, fractions: Sequence[float]
 ) -> tuple[int, list[Any]]:
     """Returns the number of values and, for each fraction, the two values that bracket its quantile."""
-    counts = f"SELECT {sql} AS v, count(*) AS n FROM {rows} WHERE {sql} IS NOT NULL GROUP BY 1"
-    sorted_counts, _ = db.keep(f"SELECT v, n FROM ({counts}) ORDER BY v")
-    (count,) = db.one(f"SELECT coalesce(sum(n), 0) FROM {sorted_counts}")
+    counts = db.value_counts(f"(FROM {rows} WHERE {sql} IS NOT NULL)", sql, is_in_ranges=True)
+    sorted_counts, _ = db.keep(f"SELECT v, n FROM {counts} ORDER BY v")
+    partition_counts = db.partition_totals(sorted_counts, "n")
+    count = sum(partition_counts)
     ranks = [
         rounding(fraction * (count - 1))
         for fraction in fractions
@@ -55,11 +109,14 @@ def quantile_brackets(
     ]
 
     # Without ORDER BY, DuckDB streams the window function.
-    cumulative_query = (
-        f"SELECT v, n, sum(n) OVER (ROWS UNBOUNDED PRECEDING) AS upto FROM {sorted_counts}"
+    running_count = (
+        f"sum(n) OVER (ROWS UNBOUNDED PRECEDING) + {earlier_total_sql(partition_counts)}"
     )
+    cumulative_query = f"SELECT v, n, {running_count} AS upto FROM {sorted_counts}"
     rank_filter = " OR ".join(f"{rank} BETWEEN upto - n AND upto - 1" for rank in set(ranks))
-    matches = db.all(f"SELECT v, upto FROM ({cumulative_query}) WHERE {rank_filter}")
+    matches = db.all(
+        f"FROM {db.gather(f'SELECT v, upto FROM ({cumulative_query}) WHERE {rank_filter}')}"
+    )
     db.drop(sorted_counts)
 
     values = [
@@ -80,10 +137,10 @@ def quantiles(table: FlowTable, name: str, fractions: Sequence[float]) -> list[f
 
 def most_frequent(db: Database, rows: str, sql: str, limit: int) -> list[tuple[str, int]]:
     """Returns the most frequent values as strings with their counts, sorted by value."""
-    counts = f"SELECT {sql} AS v, count(*) AS n FROM {rows} WHERE {sql} IS NOT NULL GROUP BY 1"
-    return db.all(
-        f"SELECT v::VARCHAR, n FROM ({counts} ORDER BY n DESC, v LIMIT {limit}) ORDER BY v"
-    )
+    counts = db.value_counts(f"(FROM {rows} WHERE {sql} IS NOT NULL)", sql)
+    selection = f"ORDER BY n DESC, v LIMIT {limit}"
+    candidates = db.gather(f"FROM {counts} {selection}")
+    return db.all(f"SELECT v::VARCHAR, n FROM (FROM {candidates} {selection}) ORDER BY v")
 
 
 def category_index_sql(sql: str, values: Sequence[str]) -> str:
@@ -108,8 +165,9 @@ def hash_thresholds(
     hashed_rows = f"(SELECT {group} AS g, {row_hash} AS lot, lot >> 54 AS bucket FROM {rows})"
     buckets = defaultdict[int, list[tuple[int, int]]](list)
     sizes = defaultdict[int, int](int)
+    counts = db.gather(f"SELECT g, bucket, count(*) AS n FROM {hashed_rows} GROUP BY ALL")
     for group_id, bucket, count in db.all(
-        f"SELECT g, bucket, count(*) FROM {hashed_rows} GROUP BY ALL ORDER BY ALL"
+        f"SELECT g, bucket, sum(n) FROM {counts} GROUP BY ALL ORDER BY ALL"
     ):
         buckets[group_id].append((bucket, sizes[group_id]))
         sizes[group_id] += count
@@ -127,7 +185,10 @@ def hash_thresholds(
         )
         or "NULL"
     )
-    bucket_query = f"SELECT g, bucket, list(lot ORDER BY lot) FROM {hashed_rows} WHERE g * 1024 + bucket::BIGINT IN ({bucket_keys}) GROUP BY ALL"
+    bucket_rows = db.gather(
+        f"FROM {hashed_rows} WHERE g * 1024 + bucket::BIGINT IN ({bucket_keys})"
+    )
+    bucket_query = f"SELECT g, bucket, list(lot ORDER BY lot) FROM {bucket_rows} GROUP BY ALL"
     hashes = {
         (group_id, bucket): sorted_hashes
         for group_id, bucket, sorted_hashes in db.all(bucket_query)

@@ -7,7 +7,6 @@ Two queries are built in parallel: one over the source data, and a serving query
 import itertools
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
-from typing import Any
 
 from ..files import MAX_COLUMNS, InputError, format_value
 from ..reading import Column, Database, Frame
@@ -191,7 +190,7 @@ class FlowTable:
     def filter_rows(self, condition: str) -> None:
         """Filters the table. The serving query is unaffected, since every request row needs a response."""
         self.sql = f"(FROM {self.sql} WHERE {condition})"
-        (self.rows,) = self.db.one(f"SELECT count(*) FROM {self.sql}")
+        self.rows = self.db.count(self.sql)
 
     def held(self) -> str:
         """Returns the SELECT list of everything to store for a row, apart from its index."""
@@ -207,9 +206,7 @@ class FlowTable:
         return dict(sorted(self.columns.items(), key=lambda it: it[0] != self.target))
 
     def sizes(self) -> dict[str, int]:
-        counts: dict[int, Any] = (
-            dict(self.db.all(f"SELECT part, count(*) FROM {self.sql} GROUP BY 1"))
-            if self.parts
-            else {}
-        )
-        return {name: counts.get(SPLIT_NAMES.index(name), 0) for name in self.parts}
+        if not self.parts:
+            return {}
+        counts = [(f"count(*) FILTER (part = {SPLIT_NAMES.index(it)})", "sum") for it in self.parts]
+        return dict(zip(self.parts, self.db.reduce(self.sql, counts), strict=True))

@@ -28,7 +28,7 @@ from . import payloads
 from .api import ApiError, SageMakerClient
 from .job import Job, Json
 from .payloads import Row
-from .tables import Cell, Table, literal, sql_path_list
+from .tables import Cell, Table, literal
 
 TIME_TYPES = ("date", "timestamp")
 # The name prefix for an added column that holds a text column's clean cells. The NUL prevents collisions with real
@@ -152,7 +152,7 @@ def read(job: Job, source: Path, data_format: DatasetFormat, **options: Any) -> 
         options |= {"like": None, "merges": False}
 
     try:
-        result = reader.read(files, clean_file, root=source, direct=True, **options)
+        result = db.parse_table(files, clean_file, source, True, **options)
     except InputError:
         if not reader.is_json(files[0]):
             raise
@@ -163,7 +163,7 @@ def read(job: Job, source: Path, data_format: DatasetFormat, **options: Any) -> 
     table = (
         table_from_parquet(job, result.direct, result.names)
         if result.direct
-        else db.load(clean_file, result.names, result.rows)
+        else db.load_parsed(result, clean_file)
     )
     if reader.is_json(files[0]) and any(
         payloads.is_nested(it) for row in db.rows(db.first(table, SNIFF_ROWS)) for it in row
@@ -203,8 +203,7 @@ def table_from_parquet(
     """Builds a table over Parquet files that need no conversion, adding their partition values."""
     parts = []
     for partition_values, group in itertools.groupby(files, lambda it: it[1]):
-        path_list = sql_path_list(it for it, _ in group)
-        scan = f"read_parquet({path_list}, union_by_name = true, hive_partitioning = false)"
+        scan = job.database.scan_parquet([it for it, _ in group])
         file_columns = [column[0] for column in job.database.all(f"DESCRIBE FROM {scan}")]
         sources = {name: f"p{index}" for index, name in enumerate(file_columns)}
         sources |= {
@@ -218,7 +217,7 @@ def table_from_parquet(
         )
 
     source = f"({' UNION ALL '.join(parts)})"
-    (rows,) = job.database.one(f"SELECT count(*) FROM {source}")
+    rows = job.database.count(source)
     return Table(source, {name: f"c{index}" for index, name in enumerate(names)}, rows)
 
 
@@ -278,9 +277,8 @@ def reparse(
     clean_file = db.new_file("csv")
     # Sentinel columns stop missing values from looking like an empty line or a trailing separator.
     select_list = ", ".join(["0", *table.columns.values(), "0"])
-    db.all(
-        f"COPY (SELECT {select_list} FROM {table.source}) TO {literal(str(source))} (HEADER false)"
-    )
+    rows = db.gather(f"SELECT {select_list} FROM {table.source}", is_large=True)
+    db.all(f"COPY (FROM {rows}) TO {literal(str(source))} (HEADER false)")
 
     if like := list(like):
         options["like"] = input_layout(

@@ -15,6 +15,7 @@ from typing import Any
 
 import duckdb
 
+from ..distributed import open_partitioned_database
 from ..files import InputError, format_count, format_value
 from . import payloads, report
 from .tables import Database
@@ -260,7 +261,10 @@ def write_summary_and_report(job: Job, status: str, message: str) -> None:
 
 def run(analyze: Callable[[Job], None], settings: Mapping[str, str]) -> tuple[int, str]:
     """Runs an analysis, and returns the exit code and exit message."""
-    with tempfile.TemporaryDirectory(prefix="monitor-") as folder, Database(Path(folder)) as db:
+    with (
+        tempfile.TemporaryDirectory(prefix="monitor-") as folder,
+        open_partitioned_database(Path(folder)) or Database(Path(folder)) as db,
+    ):
         job = Job(settings, db)
         try:
             postprocess = job.run_script("post_analytics_processor_script", "postprocess_handler")

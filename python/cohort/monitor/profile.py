@@ -8,6 +8,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from .job import Json
+from .partitions import earlier_total_sql
 from .tables import Database
 
 Floats: TypeAlias = NDArray[np.float64]
@@ -125,21 +126,18 @@ def profile(
     """
     # This is the only pass over the rows. It stores each distinct value as a number `x` or as text `t`, with its
     # count `n`.
-    db.all(
-        "CREATE OR REPLACE TEMP TABLE counts AS SELECT x, n, "
-        "CASE WHEN x IS NULL OR $1 THEN as_class(v) END AS t "
-        f"FROM (SELECT v, n, as_number(as_text(v)) AS x FROM "
-        f"(SELECT {column} AS v, count(*) AS n FROM {source} GROUP BY 1))",
-        like == "String",
-    )
+    values = f"SELECT v, n, as_number(as_text(v)) AS x FROM {db.value_counts(source, column)}"
+    text = f"CASE WHEN x IS NULL OR {like == 'String'} THEN as_class(v) END"
+    counts = db.cache("counts", f"SELECT x, n, {text} AS t FROM ({values})")
 
-    text_condition = "x IS NULL AND NOT list_contains($1, lower(t))"
-    row_count, number_count, integer_count, negative_count, text_count, top_text = db.one(
-        "SELECT sum(n), sum(n) FILTER (x IS NOT NULL), sum(n) FILTER (x = trunc(x)), "
-        f"sum(n) FILTER (x < 0), sum(n) FILTER ({text_condition}), "
-        f"arg_max(t, (n, t)) FILTER ({text_condition}) FROM counts",
-        ["nan", "inf", "-inf", "infinity", "-infinity"],
+    is_text = "x IS NULL AND lower(t) NOT IN ('nan', 'inf', '-inf', 'infinity', '-infinity')"
+    conditions = ("true", "x IS NOT NULL", "x = trunc(x)", "x < 0", is_text)
+    aggregates = [(f"sum(n) FILTER ({it})", "sum") for it in conditions]
+    aggregates.append((f"max({{'n': n, 't': t}}) FILTER ({is_text})", "max"))
+    row_count, number_count, integer_count, negative_count, text_count, top = db.reduce(
+        counts, aggregates
     )
+    top_text = top and top["t"]
     row_count = row_count or 0
     number_count = number_count or 0
     text_count = text_count or 0
@@ -156,21 +154,22 @@ def profile(
         )
         column_profile.present = number_count + text_count
         if number_count:
-            describe_numbers(db, column_profile)
+            describe_numbers(db, counts, column_profile)
     elif like == "String" or text_count:
-        describe_categories(db, column_profile)
+        describe_categories(db, counts, column_profile)
     else:
         column_profile.type = "Unknown"
     column_profile.missing = row_count - column_profile.present
     return column_profile
 
 
-def describe_numbers(db: Database, column_profile: ColumnProfile) -> None:
-    total, minimum, maximum, column_profile.distinct = db.one(
-        "SELECT fsum(x * n), min(x), max(x), count(x) FROM counts"
+def describe_numbers(db: Database, counts: str, column_profile: ColumnProfile) -> None:
+    total, minimum, maximum, column_profile.distinct = db.reduce(
+        counts, [("fsum(x * n)", "fsum"), ("min(x)", "min"), ("max(x)", "max"), ("count(x)", "sum")]
     )
     mean = total / column_profile.numbers
-    (squared_deviations,) = db.one("SELECT fsum((x - $1) * (x - $1) * n) FROM counts", mean)
+    deviation = f"(x - '{mean!r}'::DOUBLE)"
+    (squared_deviations,) = db.reduce(counts, [(f"fsum({deviation} * {deviation} * n)", "fsum")])
     std_dev = math.sqrt(squared_deviations / column_profile.numbers)
     column_profile.moments = {
         "mean": mean,
@@ -185,27 +184,32 @@ def describe_numbers(db: Database, column_profile: ColumnProfile) -> None:
         step *= 2
 
     # Select the numbers at which the rank crosses a multiple of the step.
-    pairs = db.all(
-        "SELECT x, CASE WHEN rank = $2 THEN rank ELSE rank // $1 * $1 END AS reached FROM "
-        "(SELECT x, n, CAST(sum(n) OVER (ORDER BY x ROWS UNBOUNDED PRECEDING) AS BIGINT) AS rank "
-        "FROM counts WHERE x IS NOT NULL) WHERE rank // $1 > (rank - n) // $1 OR rank = $2 "
-        "ORDER BY reached",
-        step,
-        column_profile.numbers,
+    numbers = db.by_range(f"SELECT x, n FROM {counts} WHERE x IS NOT NULL", [("x", "ASC")])
+    earlier_count = earlier_total_sql(db.partition_totals(numbers, "n"))
+    rank = f"CAST(sum(n) OVER (ORDER BY x ROWS UNBOUNDED PRECEDING) + {earlier_count} AS BIGINT)"
+    is_last = f"rank = {column_profile.numbers}"
+    crossings = db.gather(
+        f"SELECT x, CASE WHEN {is_last} THEN rank ELSE rank // {step} * {step} END AS reached "
+        f"FROM (SELECT x, n, {rank} AS rank FROM {numbers}) "
+        f"WHERE rank // {step} > (rank - n) // {step} OR {is_last}"
     )
+    pairs = db.all(f"FROM {crossings} ORDER BY reached")
 
     points, ranks = np.array(pairs, float).T
     column_profile.points, point_indices = np.unique(points, return_inverse=True)
     column_profile.weights = np.bincount(point_indices, np.diff(ranks, prepend=0)).astype(float)
 
 
-def describe_categories(db: Database, column_profile: ColumnProfile) -> None:
-    db.all(
-        "CREATE OR REPLACE TEMP TABLE categories AS "
-        "SELECT t, sum(n) AS n FROM counts WHERE t IS NOT NULL GROUP BY t"
-    )
+def describe_categories(db: Database, counts: str, column_profile: ColumnProfile) -> None:
+    texts = db.by_key(f"SELECT t, n FROM {counts} WHERE t IS NOT NULL", ["t"])
+    categories = db.cache("categories", f"SELECT t, sum(n) AS n FROM {texts} GROUP BY t")
 
-    column_profile.distinct, present_count = db.one("SELECT count(*), sum(n) FROM categories")
+    column_profile.distinct, present_count = db.reduce(
+        categories, [("count(*)", "sum"), ("sum(n)", "sum")]
+    )
     column_profile.present = present_count or 0
-    top_categories: list[Any] = db.all(f"FROM categories ORDER BY n DESC, t LIMIT {MAX_CATEGORIES}")
+    selection = f"ORDER BY n DESC, t LIMIT {MAX_CATEGORIES}"
+    top_categories: list[Any] = db.all(
+        f"FROM {db.gather(f'FROM {categories} {selection}')} {selection}"
+    )
     column_profile.categories = dict(top_categories)

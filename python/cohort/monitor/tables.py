@@ -11,7 +11,9 @@ from typing import TYPE_CHECKING, Any
 
 import duckdb
 
+from .. import table as reader
 from ..files import InputError
+from .partitions import PARTITION_MACRO, Partitions, earlier_total_sql
 
 if TYPE_CHECKING:
     from typing_extensions import Self
@@ -19,6 +21,9 @@ if TYPE_CHECKING:
 Cell = str | None
 # Queries spill to disk above this limit, which is raised for a query that cannot spill.
 INITIAL_MEMORY_MIB = 96
+MAX_MEMORY_MIB = 1 << 15
+# The default memory limits are meant for this many threads, and grow with more.
+THREADS_PER_DEFAULT_LIMIT = 4
 CELLS_PER_ROW_GROUP = 500_000
 MACROS = """
 CREATE MACRO as_text(v) AS nullif(trim(CAST(v AS VARCHAR)), '');
@@ -42,6 +47,31 @@ def sql_path_list(files: Iterable[Path]) -> str:
 
 def varchar_columns(width: int) -> str:
     return "{" + ", ".join(f"c{index}: 'VARCHAR'" for index in range(width)) + "}"
+
+
+def parquet_scan(files: Iterable[Path]) -> str:
+    return f"read_parquet({sql_path_list(files)}, union_by_name = true, hive_partitioning = false)"
+
+
+def clean_csv_query(width: int, file: Path) -> str:
+    """Returns a query for the cells of a CSV file that the table reader wrote."""
+    return (
+        f"FROM read_csv({sql_path_list([file])}, auto_detect = false, header = false, delim = ',', "
+        f"columns = {varchar_columns(width)}, new_line = '\\n', quote = '\"', escape = '\"', "
+        f"buffer_size = {1 << 23}, hive_partitioning = false)"
+    )
+
+
+def granted_threads() -> int:
+    """Returns the number of cores that the worker has given this process."""
+    cores = len(os.sched_getaffinity(0))
+    granted = os.environ.get("OMP_NUM_THREADS", "")
+    return max(1, min(int(granted), cores)) if granted.isdecimal() else cores
+
+
+def scale_with_threads(memory_mib: int) -> int:
+    """Adapts a default memory limit to the number of threads, each of which needs buffers."""
+    return max(memory_mib, memory_mib * granted_threads() // THREADS_PER_DEFAULT_LIMIT)
 
 
 @dataclass(frozen=True)
@@ -79,10 +109,11 @@ class Table:
         return replace(self, columns={k: v for k, v in pairs if k is not None}, is_named=True)
 
 
-class Database:
+class Database(Partitions):
     def __init__(self, folder: Path) -> None:
         self.folder = folder
-        self.memory = INITIAL_MEMORY_MIB
+        self.memory = scale_with_threads(INITIAL_MEMORY_MIB)
+        self.max_memory = MAX_MEMORY_MIB
         # Supplies unique names for temporary files.
         self.numbers = itertools.count()
         self.connection = duckdb.connect(
@@ -91,14 +122,14 @@ class Database:
                 "autoload_known_extensions": False,
                 "memory_limit": f"{self.memory}MiB",
                 "temp_directory": str(folder / "spilled"),
-                "threads": min(len(os.sched_getaffinity(0)), 4),
+                "threads": granted_threads(),
             }
         )
         self.connection.execute(
             "SET enable_progress_bar = false; SET parquet_metadata_cache = true; "
             "SET TimeZone = 'UTC'"
         )
-        self.connection.execute(MACROS)
+        self.connection.execute(f"{MACROS} CREATE MACRO {PARTITION_MACRO} AS 0")
 
     def __enter__(self) -> "Self":
         return self
@@ -111,8 +142,7 @@ class Database:
             try:
                 return list(self.connection.execute(query, parameters).fetchall())
             except duckdb.OutOfMemoryException:
-                # Give up at 32 GiB.
-                if self.memory >= 1 << 15:
+                if self.memory >= self.max_memory:
                     raise
                 self.memory *= 2
                 self.connection.execute(f"SET memory_limit = '{self.memory}MiB'")
@@ -122,6 +152,25 @@ class Database:
 
     def new_file(self, suffix: str) -> Path:
         return self.folder / f"{next(self.numbers)}.{suffix}"
+
+    def cache(self, name: str, query: str) -> str:
+        """Computes a query once, for several later ones. Reusing `name` frees the earlier result."""
+        self.all(f"CREATE OR REPLACE TEMP TABLE {name} AS {query}")
+        return name
+
+    def scan_parquet(self, files: Sequence[Path], has_positions: bool = False) -> str:
+        """Returns the rows of Parquet files. `has_positions` asks for `file_index` and `file_row_number`."""
+        return parquet_scan(files)
+
+    def parse_table(
+        self, files: Sequence[Path], output: Path, root: Path, direct: bool, **options: Any
+    ) -> reader.Table:
+        """Runs the table reader. The rows and their notes are complete only after they have been loaded."""
+        return reader.read(files, output, root, direct, **options)
+
+    def load_parsed(self, table: reader.Table, output: Path) -> Table:
+        """Loads the result of `parse_table` as text."""
+        return self.load(output, table.names, table.rows)
 
     def store(self, query: str, names: Sequence[str], is_named: bool = True) -> Table:
         """Stores a query's result as Parquet, which makes reading single columns fast."""
@@ -168,12 +217,7 @@ class Database:
         if not names or not file.stat().st_size:
             return Table("(SELECT 1 WHERE false)", {}, 0)
 
-        table = self.store(
-            f"FROM read_csv({sql_path_list([file])}, auto_detect = false, header = false, delim = ',', "
-            f"columns = {varchar_columns(len(names))}, new_line = '\\n', quote = '\"', escape = '\"', "
-            f"buffer_size = {1 << 23}, hive_partitioning = false)",
-            names,
-        )
+        table = self.store(clean_csv_query(len(names), file), names)
 
         # DuckDB silently drops a last row that is much longer than its buffer.
         if table.rows < rows and file.stat().st_size > 1 << 23:
@@ -182,15 +226,14 @@ class Database:
         return table
 
     def first(self, table: Table, rows: int) -> Table:
-        return replace(
-            table, source=f"(FROM {table.source} LIMIT {rows})", rows=min(rows, table.rows)
-        )
+        source = self.first_rows(f"FROM {table.source}", rows)
+        return replace(table, source=source, rows=min(rows, table.rows))
 
     def concat_columns(self, left: Table, right: Table) -> Table:
         """Joins two tables of the same length side by side."""
         columns = [f"l.{it}" for it in left.columns.values()]
         columns += [f"r.{it}" for it in right.columns.values()]
-        join_sql = f"(FROM {left.source}) l POSITIONAL JOIN (FROM {right.source}) r"
+        join_sql = f"(FROM {left.source}) l POSITIONAL JOIN (FROM {self.align(right.source, left.source)}) r"
         query = f"SELECT {', '.join(columns)} FROM {join_sql}"
         return self.store(query, [*left.columns, *right.columns], left.is_named)
 
@@ -198,17 +241,21 @@ class Database:
         """Returns a deterministic sample of at most `rows` rows."""
         if table.rows <= rows:
             return table
-        numbered_sql = f"SELECT *, row_number() OVER () AS place FROM {table.source}"
-        query = (
-            f"SELECT {', '.join(table.columns.values())} FROM ({numbered_sql}) ORDER BY hash(place)"
+        earlier_rows = earlier_total_sql(self.partition_totals(table.source, "1"))
+        numbered_sql = (
+            f"SELECT *, row_number() OVER () + {earlier_rows} AS place FROM {table.source}"
         )
-        return self.store(f"{query} LIMIT {rows}", list(table.columns), table.is_named)
+        selection = f"ORDER BY hash(place) LIMIT {rows}"
+        candidates = self.gather(f"FROM ({numbered_sql}) {selection}")
+        query = f"SELECT {', '.join(table.columns.values())} FROM {candidates} {selection}"
+        return self.store(query, list(table.columns), table.is_named)
 
     def batches(self, table: Table, size: int = 1000) -> Iterator[list[tuple[Cell, ...]]]:
         """Yields the rows in order, in batches, with values as strings."""
         columns = ", ".join(f"CAST({it} AS VARCHAR)" for it in table.columns.values())
+        rows = self.gather(f"SELECT {columns} FROM {table.source}", is_large=True)
         with self.connection.cursor() as cursor:
-            cursor.execute(f"SELECT {columns} FROM {table.source}")
+            cursor.execute(f"FROM {rows}")
             while batch := cursor.fetchmany(size):
                 yield batch
 

@@ -1,12 +1,13 @@
 """Typed tables. SQL refers to columns only as c0, c1, …, so column names cannot inject code."""
 
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from .. import table as reader
 from ..monitor import tables
 from ..monitor.tables import literal
 
@@ -19,6 +20,7 @@ SQL_TYPES = {
     "timestamp": "TIMESTAMP",
 }
 NUMERIC_TYPES = ("integer", "number")
+MIN_MIB_PER_THREAD = 64
 
 
 def quoted(name: str) -> str:
@@ -103,6 +105,9 @@ class Database(tables.Database):
         self.memory = memory
         self.files = [folder]
         self.all(f"SET memory_limit = '{memory}MiB'; SET TimeZone = 'UTC'")
+        # More threads than the memory allows would only make queries spill or fail.
+        max_threads = max(tables.THREADS_PER_DEFAULT_LIMIT, memory // MIN_MIB_PER_THREAD)
+        self.all(f"SET threads = {min(tables.granted_threads(), max_threads)}")
         # Otherwise, a table name in a user's query could resolve to a Python variable.
         self.all("SET python_enable_replacements = false")
 
@@ -111,6 +116,20 @@ class Database(tables.Database):
         name = f"kept{next(self.numbers)}"
         (rows,) = self.one(f"CREATE TABLE {name} AS {query}")
         return f"(SELECT *, rowid AS place FROM {name})", rows
+
+    def keep_parsed(
+        self, table: reader.Table, output: Path, query_for: Callable[[Path], str]
+    ) -> tuple[str, int]:
+        """Keeps the result of `parse_table`. `query_for` returns the query for a file of its rows."""
+        return self.keep(query_for(output))
+
+    def copy_to(self, query: str, file: Path, has_header: bool = True, options: str = "") -> int:
+        """Writes a result as CSV, or as Parquet with these `options`. Returns the number of rows."""
+        is_parquet = file.suffix == ".parquet"
+        file_format = (
+            f"parquet{options and ', '}{options}" if is_parquet else f"csv, HEADER {has_header}"
+        )
+        return int(self.one(f"COPY ({query}\n) TO {literal(str(file))} (FORMAT {file_format})")[0])
 
     def drop(self, table_sql: str) -> None:
         # Extract the table name from the SQL that `keep` returned.

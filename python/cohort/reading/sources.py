@@ -11,7 +11,7 @@ import duckdb
 
 from .. import table
 from ..files import InputError, check_column_count, format_list, format_value, list_data_files
-from ..monitor.tables import literal, sql_path_list
+from ..monitor.tables import literal, parquet_scan, sql_path_list
 from . import zones
 from .database import (
     SQL_TYPES,
@@ -24,7 +24,9 @@ from .database import (
     quoted,
     unique,
 )
-from .databases import copy_postgres, copy_sqlite, is_sqlite
+from .databases import copy_sqlite, is_sqlite
+from .exports import export
+from .table_formats import plain_reading_warning
 
 Json = dict[str, Any]
 NON_DATA_FILES = re.compile(r"_.*|(readme|license)(\.md|\.txt)?", re.IGNORECASE)
@@ -42,7 +44,7 @@ def read(
     options: Mapping[str, Any] | None = None,
     limit: int | None = None,
 ) -> Frame:
-    """Reads up to `limit` rows from a file, a folder or a PostgreSQL URI.
+    """Reads up to `limit` rows from a file, a folder or the URI of a server.
 
     `options` has the keys of a flow's `[source]` section, plus `mentions`, a string that contains the names of the
     columns in use.
@@ -56,16 +58,18 @@ def read(
     reader_options |= {"limit": limit, "merges": not options.get("legacy")}
     export_file = db.new_file("txt")
     normalized_csv = db.new_file("csv")
+    source_notes = list[str]()
+    table_warning = None
 
     try:
-        files = [export_file]
         root = db.folder
-        if isinstance(source, str):
-            types = copy_postgres(source, options, limit, export_file) | reader_options.get(
-                "types", {}
-            )
-            reader_options |= {"types": types, "header": True, "is_exact": True}
-        elif is_sqlite((files := files_of(source))[0]):
+        if exported := export(db, source, options, limit, export_file):
+            files = [exported.file]
+            source_notes = exported.notes
+            if exported.csv_types is not None:
+                types = exported.csv_types | reader_options.get("types", {})
+                reader_options |= {"types": types, "header": True, "is_exact": True}
+        elif is_sqlite((files := files_of(source := Path(source)))[0]):
             copy_sqlite(files, options, limit, export_file)
             files = [export_file]
         elif options.get("table") or options.get("query"):
@@ -74,6 +78,7 @@ def read(
             )
         else:
             root = source if source.is_dir() else source.parent
+            table_warning = None if "format" in options else plain_reading_warning(source)
 
         parquet_types = read_parquet_types(db, files)
         # Only the table reader can check whether wide integers fit in 64 bits, so DuckDB must not read such files
@@ -84,8 +89,8 @@ def read(
         can_read_directly = can_read_directly and (
             limit is not None or not has_infinity(db, files, parquet_types)
         )
-        parsed_table = table.read(
-            files, normalized_csv, root=root, direct=can_read_directly, **reader_options
+        parsed_table = db.parse_table(
+            files, normalized_csv, root, can_read_directly, **reader_options
         )
 
         check_column_count(len(parsed_table.columns))
@@ -101,15 +106,17 @@ def read(
             else load_normalized_csv(db, parsed_table, normalized_csv)
         )
         frame = build_frame(db, parsed_table, rows_sql, parquet_types, options)
-        return replace(
-            frame, notes=[it.replace(export_file.name, "the database") for it in frame.notes]
-        )
+        notes = [it.replace(export_file.name, "the database") for it in frame.notes]
+        return replace(frame, notes=[*filter(None, [table_warning]), *source_notes, *notes])
     except InputError as input_error:
-        raise InputError(str(input_error).replace(export_file.name, "the database")) from None
+        message = str(input_error).replace(export_file.name, "the database")
+        raise InputError(f"{table_warning} ({message})" if table_warning else message) from None
     except (duckdb.Error, OSError) as error:
         raise InputError(f"cannot read the table: {format_database_error(error)}") from None
     finally:
-        export_file.unlink(missing_ok=True)
+        # A Parquet export is read again by each query.
+        if export_file not in db.files:
+            export_file.unlink(missing_ok=True)
         normalized_csv.unlink(missing_ok=True)
 
 
@@ -124,15 +131,11 @@ def files_of(source: Path) -> list[Path]:
     return files
 
 
-def parquet(files: Sequence[Path]) -> str:
-    return f"read_parquet({sql_path_list(files)}, union_by_name = true, hive_partitioning = false)"
-
-
 def read_parquet_types(db: Database, files: Sequence[Path]) -> dict[str, str]:
     """Returns the DuckDB column types, or an empty dict if DuckDB cannot read the files as Parquet."""
     with files[0].open("rb") as stream, suppress(duckdb.Error):
         if stream.read(4) == b"PAR1":
-            return dict(db.describe_columns(f"FROM {parquet(files)}"))
+            return dict(db.describe_columns(f"FROM {parquet_scan(files)}"))
     return {}
 
 
@@ -144,9 +147,10 @@ def has_infinity(db: Database, files: Sequence[Path], parquet_types: Mapping[str
         if column_type in ("FLOAT", "DOUBLE")
     ]
     any_infinite = f"list_contains([{', '.join(conditions)}], true)"
-    return bool(
-        conditions and db.all(f"SELECT 1 FROM {parquet(files)} WHERE {any_infinite} LIMIT 1")
-    )
+    if not conditions:
+        return False
+    matches = db.first_rows(f"SELECT 1 FROM {db.scan_parquet(files)} WHERE {any_infinite}", 1)
+    return bool(db.all(f"FROM {matches}"))
 
 
 def read_csv_sql(normalized_csv: Path, types: Mapping[str, str]) -> str:
@@ -191,8 +195,10 @@ def load_normalized_csv(db: Database, parsed_table: table.Table, normalized_csv:
         f"a row has more than {MAX_LINE_BYTES >> 20} MiB: shorten or remove it"
     )
     try:
-        table_sql, row_count = db.keep(
-            f"SELECT {', '.join(select_list)} FROM {read_csv_sql(normalized_csv, types)}"
+        table_sql, row_count = db.keep_parsed(
+            parsed_table,
+            normalized_csv,
+            lambda file: f"SELECT {', '.join(select_list)} FROM {read_csv_sql(file, types)}",
         )
     except duckdb.Error as error:
         if re.search("Maximum line size of|The Parallel CSV Reader", str(error)):
@@ -248,14 +254,13 @@ def load_parquet(
             alias_columns(index, [sql, zones.utc_offset_sql(zone, sql)] if zone else [sql])
         )
 
-    aliased_source = (
-        f"{parquet(files)} t({', '.join(f't{index}' for index in range(len(parquet_types)))})"
-    )
+    scan = db.scan_parquet(files, has_positions=True) if limit is None else parquet_scan(files)
+    aliased_source = f"{scan} t({', '.join(f't{index}' for index in range(len(parquet_types)))})"
     rows_sql = (
         f"(SELECT *, file_index::BIGINT AS file, file_row_number AS place FROM {aliased_source})"
     )
     # Rereading a single file is faster than storing it in a table.
-    if len(files) == 1 and limit is None:
+    if len(files) == 1 and limit is None and db.partition_count == 1:
         db.files += files
         return f"(SELECT {', '.join(select_list)}, place FROM {rows_sql})"
 
@@ -291,7 +296,7 @@ def build_frame(
             bool(zone) and column["type"] == "timestamp" and not zones.UTC.fullmatch(zone)
         )
         if has_local_time and zone == zones.PER_CELL_OFFSET:
-            has_local_time = bool(db.all(f"SELECT 1 FROM {rows} WHERE o{index} <> 0 LIMIT 1"))
+            has_local_time = db.count(f"(FROM {rows} WHERE o{index} <> 0 LIMIT 1)") > 0
         if has_local_time and is_legacy:
             notes.append(f"the times of {format_value(name)} are in UTC, because of `legacy`")
             has_local_time = False
@@ -309,5 +314,5 @@ def build_frame(
 
     if not columns:
         raise InputError("the table has no columns")
-    (count,) = db.one(f"SELECT count(*) FROM {rows}")
+    count = db.count(rows)
     return Frame(rows, columns, count, notes, {**parsed_table.layout, "columns": column_layouts})

@@ -7,7 +7,8 @@
 //! [`Table`] then normalizes every cell to a canonical form. Every guess is reported as a note.
 //!
 //! Several processes can share a file: `ranges` finds row boundaries, `slice` reads the rows between
-//! them, and `shared_scan` combines what the processes have counted.
+//! them, and `shared_scan` combines what the processes have counted. `split_read` does the same
+//! with independent tasks, for an engine such as Spark.
 
 #![forbid(unsafe_code)]
 
@@ -41,6 +42,7 @@ mod slice;
 mod source;
 pub mod spelling;
 pub mod split;
+mod split_read;
 mod table;
 mod tail;
 mod tally;

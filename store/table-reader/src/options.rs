@@ -109,6 +109,22 @@ impl ReadOptions {
         }
     }
 
+    /// Adds the missing markers and the date format with which the model was trained.
+    pub(crate) fn with_model_defaults(&self) -> Self {
+        let mut options = self.clone();
+        options
+            .missing_markers
+            .extend(options.model.iter().flat_map(|it| it.layout.missing_markers.clone()));
+        let model_date_format =
+            options.model.iter().flat_map(|it| &it.layout.columns).find_map(|it| {
+                it.date_format
+                    .clone()
+                    .filter(|it| !it.contains("%d/%m/%Y") && !it.contains("%m/%d/%Y"))
+            });
+        options.date_format = options.date_format.or(model_date_format);
+        options
+    }
+
     pub(crate) fn separator_byte(&self) -> Result<Option<u8>, String> {
         match self.separator.as_deref().map(str::as_bytes) {
             _ if self.is_exact => Ok(Some(b',')),

@@ -6,6 +6,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use encoding_rs::{Encoding, UTF_8};
+use serde::{Deserialize, Serialize};
 
 use crate::decoded::{NotTextError, TextState, Utf8Reader};
 use crate::extent::{BAD_BOUNDARY, Extent};
@@ -22,7 +23,7 @@ pub(crate) const MAX_ROW_BYTES: usize = 64 << 20;
 const SAMPLE_LIMITS: (usize, usize) = (2000, 3 << 17);
 
 /// Where a file holds a column's values.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ColumnSource {
     /// In the cell with this index.
     Cell(usize),

@@ -2,13 +2,15 @@
 
 use std::collections::HashMap;
 
+use serde::{Deserialize, Serialize};
+
 use crate::date::{MONTH_FIRST, ParsedDate};
 use crate::layout::ColumnType;
 use crate::spelling::KnownCategories;
 use crate::{form, number};
 
 /// How to normalize a column's cells.
-#[derive(Clone, Default)]
+#[derive(Clone, Default, Serialize, Deserialize)]
 pub(crate) struct NormalizationRule {
     pub(crate) name: String,
     /// The target type. For a mixed column, the majority type.

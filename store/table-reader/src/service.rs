@@ -19,6 +19,7 @@ use crate::part::{ColumnSource, MAX_ROW_BYTES, TablePart};
 use crate::ranges::RowSyntax;
 use crate::source::{TableFormat, TableSource, read_error};
 use crate::spelling::NameMatcher;
+use crate::split_read::{self, Plan, ReadTask, SplitRequest};
 use crate::table::Table;
 
 #[derive(Default, Deserialize)]
@@ -47,6 +48,10 @@ struct TableRequest {
     spellings_column: Option<String>,
     /// Instead of reading the file, finds a row boundary for each of these ascending byte offsets.
     row_starts: Option<Vec<u64>>,
+    /// Instead of reading the rows, plans tasks that do so.
+    split: Option<SplitRequest>,
+    /// Runs one of these tasks on the only file.
+    task: Option<ReadTask>,
 }
 
 /// The response fields that follow the cells.
@@ -63,6 +68,9 @@ struct TableResponse<'a> {
     /// The Parquet files that the client should read itself, or null.
     #[serde(rename = "direct")]
     direct_files: Value,
+    /// For a split read, the tasks that write the rows.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    tasks: Vec<ReadTask>,
 }
 
 /// Handles requests until the input ends.
@@ -251,12 +259,27 @@ fn handle_request(
     let is_parquet = |it: &TableSource| it.open().is_ok_and(|it| it.1.starts_with(b"PAR1"));
     let sampled_table = (request.can_read_parquet && sources.iter().all(is_parquet))
         .then(|| Table::open_sampled(sources.clone(), &options).ok());
-    let (table, direct_files) = match sampled_table
+    let direct_table = sampled_table
         .flatten()
-        .and_then(|table| Some((directly_readable_files(&table, &options)?, table)))
-    {
-        Some((files, table)) => (table, files),
-        None => (Table::open(sources, &options)?, Value::Null),
+        .and_then(|table| Some((directly_readable_files(&table, &options)?, table)));
+
+    let mut tasks = Vec::new();
+    let (table, direct_files) = match (direct_table, &request.split, &request.task, &sources[..]) {
+        (Some((files, table)), ..) => (table, files),
+        (_, Some(split), ..) => match split_read::plan(sources, &options, split)? {
+            Plan::Pending(pending_tasks) => {
+                return Ok(json!({"pending": pending_tasks}).to_string());
+            }
+            Plan::Ready(table, write_tasks) => {
+                tasks = write_tasks;
+                (table, Value::Null)
+            }
+        },
+        (_, _, Some(task), [source]) => match task.open_table(source, &options)? {
+            Some(table) => (table, Value::Null),
+            None => return Ok(json!({"result": task.scan(source.clone(), &options)}).to_string()),
+        },
+        _ => (Table::open(sources, &options)?, Value::Null),
     };
 
     if let Some(column) = &request.spellings_column {
@@ -265,7 +288,7 @@ fn handle_request(
 
     let mut cells = Vec::new();
     let summary = match &request.output {
-        _ if !direct_files.is_null() => crate::ReadSummary::default(),
+        _ if !direct_files.is_null() || request.split.is_some() => crate::ReadSummary::default(),
         Some(path) => {
             let write_error = |error| format!("cannot write {}: {error}", path.display());
             let mut file = BufWriter::new(File::create(path).map_err(write_error)?);
@@ -293,6 +316,7 @@ fn handle_request(
         summary,
         location_prefixes,
         direct_files,
+        tasks,
     });
     let metadata_json = metadata_json.map_err(|error| error.to_string())?;
 

@@ -9,6 +9,7 @@ use serde::de::DeserializeOwned;
 use crate::layout::ColumnType;
 use crate::part::TablePart;
 use crate::source::TableFormat;
+use crate::tail;
 use crate::tally::Tally;
 
 /// The processes that share a file, from the viewpoint of one of them.
@@ -22,6 +23,22 @@ pub trait ScanPeers {
     /// Publishes a message, and waits for the message of every process's corresponding call.
     /// Returns them in the order of the shares.
     fn all_gather(&self, message: Vec<u8>) -> Result<Vec<Vec<u8>>, String>;
+}
+
+/// Performs the scans of type inference with the help of other processes.
+pub(crate) trait DistributedScan {
+    /// Returns the files, or slices of files, of which this process builds its table.
+    fn select_parts(&self, parts: Vec<TablePart>) -> Result<Vec<TablePart>, String>;
+
+    /// Returns the tally of a part's whole file. A slice also gets its line numbers in the file.
+    fn tally(
+        &self,
+        part: &mut TablePart,
+        expected_types: &[Option<ColumnType>],
+    ) -> Result<Tally, String>;
+
+    /// Returns [`tail::column_sums`] of a part's whole file.
+    fn column_sums(&self, part: &TablePart, end_line: u64) -> Result<Vec<[f64; 2]>, String>;
 }
 
 pub(crate) struct SharedScan<'a> {
@@ -44,8 +61,23 @@ impl<'a> SharedScan<'a> {
         "the file must be read whole".into()
     }
 
+    /// Returns every peer's value. Abandons the scan if any peer has none.
+    fn gather<T: Serialize + DeserializeOwned>(&self, own: Option<T>) -> Result<Vec<T>, String> {
+        let json_error = |error: serde_json::Error| format!("invalid table statistics: {error}");
+        let message = serde_json::to_vec(&own).map_err(json_error)?;
+
+        let mut values = Vec::new();
+        for message in self.peers.all_gather(message)? {
+            let value: Option<T> = serde_json::from_slice(&message).map_err(json_error)?;
+            values.push(value.ok_or_else(|| self.abandon())?);
+        }
+        Ok(values)
+    }
+}
+
+impl DistributedScan for SharedScan<'_> {
     /// Returns this process's slice of the table's only file, ready to be scanned.
-    pub(crate) fn own_slice(&self, parts: &[TablePart]) -> Result<TablePart, String> {
+    fn select_parts(&self, parts: Vec<TablePart>) -> Result<Vec<TablePart>, String> {
         let part = parts.first().filter(|part| part.can_slice()).ok_or_else(|| self.abandon())?;
         let bounds = self.peers.share_bounds();
         let index = self.peers.own_index();
@@ -59,24 +91,10 @@ impl<'a> SharedScan<'a> {
             let converted = slice.convert_to_csv(u64::MAX, &mut Vec::new());
             converted.map_err(|error| format!("{} {error}", slice.name))?;
         }
-        Ok(slice)
+        Ok(vec![slice])
     }
 
-    /// Returns every peer's value. Abandons the scan if any peer has none.
-    fn gather<T: Serialize + DeserializeOwned>(&self, own: Option<T>) -> Result<Vec<T>, String> {
-        let json_error = |error: serde_json::Error| format!("invalid table statistics: {error}");
-        let message = serde_json::to_vec(&own).map_err(json_error)?;
-
-        let mut values = Vec::new();
-        for message in self.peers.all_gather(message)? {
-            let value: Option<T> = serde_json::from_slice(&message).map_err(json_error)?;
-            values.push(value.ok_or_else(|| self.abandon())?);
-        }
-        Ok(values)
-    }
-
-    /// Returns the tally of the whole file, and gives the slice its line numbers in the file.
-    pub(crate) fn tally(
+    fn tally(
         &self,
         slice: &mut TablePart,
         expected_types: &[Option<ColumnType>],
@@ -94,14 +112,16 @@ impl<'a> SharedScan<'a> {
         Ok(total)
     }
 
-    /// Adds the other peers' sums to this process's, element by element.
-    pub(crate) fn add_up(&self, sums: &mut [f64]) -> Result<(), String> {
+    fn column_sums(&self, slice: &TablePart, end_line: u64) -> Result<Vec<[f64; 2]>, String> {
+        let mut totals = tail::column_sums(slice, end_line)?;
+        let sums = totals.as_flattened_mut();
+
         // JSON cannot represent infinity.
         let own_bits: Vec<u64> = sums.iter().map(|sum| sum.to_bits()).collect();
         sums.fill(0.0);
         for peer_bits in self.gather(Some(own_bits))? {
             sums.iter_mut().zip(peer_bits).for_each(|(sum, bits)| *sum += f64::from_bits(bits));
         }
-        Ok(())
+        Ok(totals)
     }
 }

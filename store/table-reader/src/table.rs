@@ -10,7 +10,7 @@ use crate::matching::match_columns;
 use crate::notes::NoteCollector;
 use crate::options::ReadOptions;
 use crate::part::TablePart;
-use crate::shared_scan::{ScanPeers, SharedScan};
+use crate::shared_scan::{DistributedScan, ScanPeers, SharedScan};
 use crate::source::{TableFormat, TableSource};
 use crate::tally::Tally;
 use crate::{excerpt, tail};
@@ -79,22 +79,10 @@ impl Table {
         sources: Vec<TableSource>,
         options: &ReadOptions,
         mut byte_budget: usize,
-        shared_scan: Option<&SharedScan<'_>>,
+        shared_scan: Option<&dyn DistributedScan>,
     ) -> Result<Self, String> {
         options.validate()?;
-        let mut options = options.clone();
-        options
-            .missing_markers
-            .extend(options.model.iter().flat_map(|it| it.layout.missing_markers.clone()));
-        let model_date_format =
-            options.model.iter().flat_map(|it| &it.layout.columns).find_map(|it| {
-                it.date_format
-                    .clone()
-                    .filter(|it| !it.contains("%d/%m/%Y") && !it.contains("%m/%d/%Y"))
-            });
-        options.date_format = options.date_format.or(model_date_format);
-
-        let options = Arc::new(options);
+        let options = Arc::new(options.with_model_defaults());
         let is_sample = byte_budget < usize::MAX;
         let mut notes = NoteCollector::new(sources.len());
         let mut parts = Vec::<TablePart>::new();
@@ -118,7 +106,7 @@ impl Table {
         }
 
         if let Some(shared_scan) = shared_scan {
-            parts = vec![shared_scan.own_slice(&parts)?];
+            parts = shared_scan.select_parts(parts)?;
         }
 
         let column_hints = match_columns(&mut parts, &options, &mut notes)?;
@@ -231,7 +219,7 @@ fn scan_part(
     expected_types: &[Option<ColumnType>],
     limit: u64,
     byte_budget: usize,
-    shared_scan: Option<&SharedScan<'_>>,
+    shared_scan: Option<&dyn DistributedScan>,
     notes: &mut Vec<String>,
 ) -> Result<Tally, String> {
     let scan = |part: &mut TablePart| match shared_scan {
@@ -258,6 +246,7 @@ fn scan_part(
     notes.extend(
         tally
             .encoding
+            .as_ref()
             .filter(|_| part.options.encoding.is_none())
             .map(|it| format!("the text is not UTF-8, and is converted from {it}")),
     );

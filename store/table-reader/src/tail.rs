@@ -4,7 +4,7 @@ use crate::excerpt;
 use crate::form::{TOTAL_WORDS, is_missing, is_number_or_date, is_text, is_total};
 use crate::number::parse_number;
 use crate::part::{RowBlock, TablePart};
-use crate::shared_scan::SharedScan;
+use crate::shared_scan::DistributedScan;
 use crate::source::TableFormat;
 
 /// The number of trailing rows that are examined.
@@ -119,11 +119,7 @@ pub(crate) fn may_end_with_footer(part: &TablePart, block: &RowBlock) -> bool {
 }
 
 /// Sums each column over the rows before line `end`, once for each decimal mark.
-pub(crate) fn column_sums(
-    part: &TablePart,
-    end: u64,
-    shared_scan: Option<&SharedScan<'_>>,
-) -> Result<Vec<[f64; 2]>, String> {
+pub(crate) fn column_sums(part: &TablePart, end: u64) -> Result<Vec<[f64; 2]>, String> {
     let mut sums = vec![[0.0; 2]; part.width];
     let mut blocks = part.block_reader(true)?;
     while let Some(block) = blocks.next_block()? {
@@ -135,10 +131,6 @@ pub(crate) fn column_sums(
             }
             Ok(line < end)
         })?;
-    }
-
-    if let Some(shared_scan) = shared_scan {
-        shared_scan.add_up(sums.as_flattened_mut())?;
     }
     Ok(sums)
 }
@@ -186,7 +178,7 @@ pub(crate) fn find_data_end(
     part: &TablePart,
     mut rows: &[TailRow],
     empty_lines: Option<(u64, u64)>,
-    shared_scan: Option<&SharedScan<'_>>,
+    shared_scan: Option<&dyn DistributedScan>,
     notes: &mut Vec<String>,
 ) -> Result<Option<u64>, String> {
     if !may_have_footer(part) || rows.is_empty() {
@@ -233,7 +225,10 @@ pub(crate) fn find_data_end(
         return Ok(end);
     }
 
-    let sums = column_sums(part, row.0, shared_scan)?;
+    let sums = match shared_scan {
+        Some(shared_scan) => shared_scan.column_sums(part, row.0)?,
+        None => column_sums(part, row.0)?,
+    };
     let sum_checks = compare_with_sums(row, sums);
     let matching_sums = sum_checks.iter().filter(|it| **it).count();
 

@@ -90,7 +90,7 @@ impl ColumnCounts {
 }
 
 /// Statistics on all or some of a file's rows.
-#[derive(Default, Serialize, Deserialize)]
+#[derive(Clone, Default, Serialize, Deserialize)]
 pub(crate) struct Tally {
     /// The counts for each column of the table.
     pub(crate) columns: Vec<ColumnCounts>,
@@ -108,8 +108,9 @@ pub(crate) struct Tally {
     pub(crate) runaway_quote_line: Option<u64>,
     /// The numbers of the scanned lines.
     pub(crate) lines: Range<u64>,
-    #[serde(skip)]
-    pub(crate) encoding: Option<&'static str>,
+    /// The encoding from which the text was converted.
+    #[serde(default)]
+    pub(crate) encoding: Option<String>,
     /// Whether the whole file was scanned.
     pub(crate) is_complete: bool,
 }
@@ -156,7 +157,7 @@ impl Tally {
 
         total.is_complete &= part.is_fully_converted;
         total.lines = part.data_start.0..blocks.line;
-        total.encoding = blocks.text.converted_from();
+        total.encoding = blocks.text.converted_from().map(str::to_owned);
         Ok(total)
     }
 

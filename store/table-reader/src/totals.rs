@@ -48,8 +48,8 @@ impl TablePart {
         };
 
         let body = self.with_data_rows(source_range(file, self.data_offset()..file_tail.offset));
-        let mut sums = tail::column_sums(&body, u64::MAX, None)?;
-        let tail_sums = tail::column_sums(&file_tail.part, row.0, None)?;
+        let mut sums = tail::column_sums(&body, u64::MAX)?;
+        let tail_sums = tail::column_sums(&file_tail.part, row.0)?;
         for (sum, tail_sum) in sums.as_flattened_mut().iter_mut().zip(tail_sums.as_flattened()) {
             *sum += *tail_sum;
         }

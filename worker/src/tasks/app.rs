@@ -121,7 +121,11 @@ pub fn has_issued_keys(worker_secret: &Secret, s3: &S3Section) -> bool {
 
 /// An app's private folder, laid out so that the `cluster` CLI treats it as the folder of a remote
 /// cluster.
-pub(crate) struct AppFolder(pub(crate) PathBuf);
+pub(crate) struct AppFolder {
+    pub(crate) path: PathBuf,
+    /// Whether the pages are those of Spark or Ray. The folder then holds only the port file.
+    pub(crate) is_engine_ui: bool,
+}
 
 impl AppFolder {
     /// Adds the app's environment variables, except for its secret.
@@ -131,13 +135,17 @@ impl AppFolder {
         user: &str,
         variables: &mut BTreeMap<String, String>,
     ) {
-        let folder = self.0.display();
+        let folder = self.path.display();
+        variables.insert(PREFIX_VARIABLE.to_owned(), path_prefix(name.as_str()));
+        variables.insert(PORT_FILE_VARIABLE.to_owned(), format!("{folder}/{PORT_FILE}"));
+        if self.is_engine_ui {
+            return;
+        }
+
         let path = variables.get("PATH").cloned().or_else(|| std::env::var("PATH").ok());
         let path = path.unwrap_or_else(|| "/usr/bin:/bin".to_owned());
 
         let app_variables = [
-            (PREFIX_VARIABLE, path_prefix(name.as_str())),
-            (PORT_FILE_VARIABLE, format!("{folder}/{PORT_FILE}")),
             ("COHORT_DIR", folder.to_string()),
             ("PATH", format!("{folder}/bin:{path}")),
             ("USER", user.to_owned()),
@@ -157,7 +165,7 @@ impl AppFolder {
         context: Arc<WorkerContext>,
         tenant: Option<FileIdentity>,
     ) -> io::Result<AbortOnDropHandle<()>> {
-        if tenant.is_none() {
+        if tenant.is_none() && !self.is_engine_ui {
             self.write_client_config(&context)?;
         }
 
@@ -195,9 +203,9 @@ impl AppFolder {
     /// Writes the CLI's config, which is private because the store settings can contain keys.
     /// `frontends/cli/src/context.rs` reads `client.json`.
     fn write_client_config(&self, context: &WorkerContext) -> io::Result<()> {
-        let bin = self.0.join("bin");
-        let store_config = self.0.join("store.toml");
-        let _ = fs::remove_dir_all(&self.0);
+        let bin = self.path.join("bin");
+        let store_config = self.path.join("store.toml");
+        let _ = fs::remove_dir_all(&self.path);
         DirBuilder::new().recursive(true).mode(0o700).create(&bin)?;
         symlink(&context.binary_path, bin.join("cluster"))?;
 
@@ -210,13 +218,14 @@ impl AppFolder {
             "coordinators": coordinators, "tls": tls, "token_file": token_file.to_string_lossy(),
             "store_uri": context.store.uri, "config": store_config.to_string_lossy(), "pid": 0,
         });
-        fs::write(self.0.join("client.json"), client.to_string())
+        fs::write(self.path.join("client.json"), client.to_string())
     }
 
     /// Waits until the app has written a complete line to the port file.
     async fn wait_for_port(self) -> u16 {
         loop {
-            let file = open_regular(&self.0.join(PORT_FILE)).map(|file| io::Read::take(file, 16));
+            let file =
+                open_regular(&self.path.join(PORT_FILE)).map(|file| io::Read::take(file, 16));
             let text = file.and_then(|file| io::read_to_string(file).ok()).unwrap_or_default();
             if let Some(port) = text.strip_suffix('\n').and_then(|port| port.parse().ok()) {
                 return port;

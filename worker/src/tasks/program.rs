@@ -8,6 +8,7 @@
 //! match arm below.
 
 mod command;
+mod engine;
 mod machine;
 mod mlflow;
 mod ranks;

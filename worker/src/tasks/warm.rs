@@ -155,7 +155,7 @@ fn offer_warm_start(launch: &mut LaunchSpec) -> Option<(UnixListener, ExecPlan)>
     let environments = [&launch.environment, &plan.environment];
     let is_disabled =
         environments.iter().filter_map(|it| it.get(COLD_VARIABLE)).any(|it| it != "0");
-    if is_disabled || plan.module.is_some() || plan.model.is_some() {
+    if is_disabled || plan.module.is_some() || plan.model.is_some() || plan.has_engine {
         return None;
     }
 

@@ -20,6 +20,7 @@ use api::units::TimeSpan;
 
 use super::Leader;
 use super::backfill::{Occupancy, QueueHead};
+use super::engine_nodes::spread_nodes;
 use super::free_resources::{self, FreeResources, FreeResourcesByWorker, place_gang};
 use super::index::Workload;
 use super::preempt::{PreemptionRequest, PreemptionVictim};
@@ -391,7 +392,10 @@ impl<'a> SchedulingCycle<'a> {
         let tasks = workload.largest_size_up_to(tasks);
         let mut gang = place_gang(&task_limits, tasks)?;
 
-        if workload.group_size() > 1 {
+        if workload.program().is_some_and(|program| program.engine.is_some()) {
+            // One node can use all cores of its host, so more hosts help more than more nodes.
+            gang = place_gang(&spread_nodes(&task_limits, tasks), tasks)?;
+        } else if workload.group_size() > 1 {
             gang = build_grouped_gang(&[], &task_limits, gang.len(), workload.group_size());
         } else if let Some(warm_gang) =
             self.leader.place_on_warm_workers(workload, &task_limits, tasks)

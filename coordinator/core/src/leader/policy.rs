@@ -269,6 +269,14 @@ impl Workload {
         (now.since(Millis(failure.time_ms)) < delay_ms).then_some(delay_ms)
     }
 
+    /// Returns whether an engine has lost nodes so often that it must wait for the next one.
+    pub(super) fn is_backing_off_after_losses(&self, now: Millis) -> bool {
+        let losses = count_early_failures(&self.status, EARLY_FAILURE_WINDOW_MS);
+        let delay_ms = backoff_ms(losses, COMMAND_FAILURES_BEFORE_BACKOFF);
+        let last_loss = self.status.timeline.failures.last();
+        last_loss.is_some_and(|loss| now.since(Millis(loss.time_ms)) < delay_ms)
+    }
+
     /// Returns whether the tasks are ranks of one process group.
     pub(super) fn is_process_group(&self) -> bool {
         self.as_job().is_some()

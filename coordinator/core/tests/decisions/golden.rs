@@ -49,7 +49,7 @@
 //! saved TASK [100]    progressed TASK    released TASK 100     of a command
 //! sizes TASK [1 3 …] (those that fit the batch)    hardware-error TASK MESSAGE …
 //! option of command: [group=2] (replica group size); option of hello: [snapshots=PORT]
-//! options of command: [image=NAME] [opt-ml] [processing] [isolated]; option of hello: [lacks=mounts,fuse]
+//! options of command: [image=NAME] [opt-ml] [processing] [isolated] [engine=spark]; option of hello: [lacks=mounts,fuse]
 //! roster     records the list of workers
 //! pool MILLISECONDS     an autoscaler announces that it can add workers for this long
 //! adopted NAME g1 [200 300 …]    diagnosed NAME g1 [suspect=r1] TEXT …

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 
 use api::job::{BestMode, KeepBest, RankCount};
 use api::rules::Rule;
+use api::spec::data_engine::DataEngine;
 use api::units::{ByteSize, TimeSpan};
 use clap::{ArgGroup, Args};
 
@@ -18,6 +19,10 @@ pub struct RunArgs {
     /// and shrinks while it runs.
     #[arg(long, default_value = "1")]
     pub ranks: RankCount,
+    /// Start this engine with one node per rank, and run the program once, on the first node. The
+    /// command survives the loss of any other node.
+    #[arg(long, value_name = "spark|ray", conflicts_with_all = ["group_size", "spares", "recover"])]
+    pub engine: Option<DataEngine>,
     /// For cohort.torch.Run with a sharded model: the number of processes that hold one copy of it.
     /// They are placed and replaced together. --ranks and --spares must be multiples of N.
     #[arg(long, value_name = "N")]

@@ -1,5 +1,6 @@
 //! `cluster flow` runs a *flow*: a TOML file of data preparation steps that are applied to a table.
 
+use std::num::NonZeroU32;
 use std::path::{Path, PathBuf};
 
 use api::records::Workload;
@@ -11,7 +12,7 @@ use clap::{Args, Subcommand};
 use client::{ClientError, ClusterClient};
 use coordinator_core::kinds::child::ChildSpec;
 use coordinator_core::kinds::publish::is_unpublished;
-use python::flow::{FieldSchema, Flow, SOURCE_CHANNEL, is_database_uri, schema};
+use python::flow::{FieldSchema, Flow, SOURCE_CHANNEL, URI_FORMS, is_database_uri, schema};
 use serde_json::{Value, json};
 
 use super::monitor::analysis::check_path_exists;
@@ -59,9 +60,12 @@ pub struct FlowRunArgs {
     /// The password of a database: NAME takes its value from this shell, NAME=FILE from a file.
     #[arg(long, value_name = "NAME")]
     secret: Vec<String>,
-    /// Memory for the run, such as 2GiB; more speeds up large tables [default: about 500MB].
+    /// Memory for each process, such as 2GiB; more speeds up large tables [default: about 500MB; with --ranks, the host's].
     #[arg(long)]
     memory: Option<ByteSize>,
+    /// Split the tables among N processes, on different hosts if possible. More than one needs Java [default: 1].
+    #[arg(long, value_name = "N")]
+    ranks: Option<NonZeroU32>,
     /// The experiment that the run belongs to. A new experiment is created automatically.
     #[arg(long, value_name = "NAME")]
     experiment: Option<String>,
@@ -143,6 +147,19 @@ pub fn resolve_secrets(flow: &Flow, secret_flags: &[String]) -> Result<Vec<(Stri
     Ok(secrets)
 }
 
+/// Refuses the step that needs all rows in one process, before anything is installed or read.
+fn check_partitionable(flow: &Flow) -> Result<()> {
+    let Some(index) = flow.steps.iter().position(|step| step["type"] == "sql") else {
+        return Ok(());
+    };
+
+    let number = index + 1;
+    let message =
+        format!("step {number} (sql) cannot be split among ranks, because a query can use any row");
+    Err(CliError::usage(message)
+        .with_hint("omit --ranks, or use the steps `formula`, `filter`, `join` and `aggregate`"))
+}
+
 impl FlowRunArgs {
     fn read_flow(&self) -> Result<Flow> {
         let text = document::read_text(&self.file)?;
@@ -163,7 +180,7 @@ impl FlowRunArgs {
     fn resolve_uris(&self, mut flow: Flow) -> Result<Flow> {
         let folder = self.file.parent().unwrap_or(Path::new(""));
         let declared_uris =
-            flow.channels().into_iter().map(|(name, uri)| match uri.contains("://") {
+            flow.file_uris().into_iter().map(|(name, uri)| match uri.contains("://") {
                 true => (name, uri),
                 false => (name, folder.join(uri).to_string_lossy().into_owned()),
             });
@@ -190,7 +207,7 @@ impl FlowRunArgs {
             let is_file = uri.starts_with("file://") || is_object_uri(&uri);
             if uri.contains("://") && !is_file && !is_database_uri(&uri) {
                 return Err(CliError::usage(format!(
-                    "table `{name}`: expected a path, s3://bucket/key or postgresql://user@host/database"
+                    "table `{name}`: expected a path, {URI_FORMS}"
                 )));
             }
             let uri = if is_database_uri(&uri) { uri } else { absolute_uri(&name, &uri)? };
@@ -215,10 +232,10 @@ impl FlowRunArgs {
             .map_err(CliError::usage)?;
 
         command.experiment.clone_from(&self.experiment);
-        command.resources.memory = self.memory;
-        command
-            .environment
-            .extend(self.memory.map(|it| ("COHORT_MEMORY".to_owned(), it.0.to_string())));
+        command.partition_over(self.ranks.unwrap_or(NonZeroU32::MIN), self.memory);
+        if command.engine.is_some() {
+            check_partitionable(&flow)?;
+        }
 
         let secrets = resolve_secrets(&flow, &self.secret)?;
         // Each file source has an input channel, but a database server has none.
@@ -242,8 +259,8 @@ pub async fn run_flow(global: &GlobalArgs, args: &FlowRunArgs) -> Result<()> {
     if args.local {
         command.channels.values().try_for_each(|uri| check_path_exists(uri))?;
         let dir = global.dir.clone().unwrap_or_else(|| context::free_run_folder(name));
-        // The local worker needs only one slot.
-        let options = EmbeddedOptions::local(global, dir.clone(), load_config(global)?, 1);
+        let slots = command.ranks.max();
+        let options = EmbeddedOptions::local(global, dir.clone(), load_config(global)?, slots);
         let work = async |access: ClusterAccess, client: ClusterClient, signals: &mut Signals| {
             submit_and_wait(global, &client, &with_encrypted_secrets(&access).await?, signals).await
         };

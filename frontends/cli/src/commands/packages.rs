@@ -14,6 +14,10 @@ use crate::output;
 /// The AWS images whose packages are included unless --only excludes them.
 const DEFAULT_IMAGES: [&str; 2] = ["sagemaker-scikit-learn:1.2-1", "sagemaker-xgboost:1.7-1"];
 
+/// The prefixes of lists that only --only selects. vLLM, Spark and Ray are very large, and the first
+/// two need more than Python.
+const OPTIONAL_LISTS: [&str; 2] = ["serving/hub/gpu", "engines/"];
+
 /// Arguments of `cluster packages`.
 #[derive(Debug, Args)]
 pub struct PackagesArgs {
@@ -81,9 +85,8 @@ fn select_package_lists(args: &PackagesArgs, temp_dir: &Path) -> Result<Vec<(Str
         return Err(CliError::usage(format!("unknown list `{name}`; expected one of {expected}")));
     }
 
-    // Leave out the GPU lists by default: they contain vLLM, which is very large and needs a
-    // GPU.
-    let is_default = |name: &str| args.only.is_empty() && !name.starts_with("serving/hub/gpu");
+    let is_optional = |name: &str| OPTIONAL_LISTS.iter().any(|prefix| name.starts_with(prefix));
+    let is_default = |name: &str| args.only.is_empty() && !is_optional(name);
     let is_selected = |name: &str| is_default(name) || args.only.iter().any(|it| it == name);
     let mut lists = Vec::new();
     // Write unselected lists too, because some lists include others.

@@ -8,6 +8,7 @@ use std::{fs, io};
 
 use serde::Serialize;
 
+use super::extra_packages::NO_DEPENDENCIES;
 use super::indexes;
 use super::interpreter::{COMPILE_VARIABLE, PackageResolver, create_venv};
 use super::list::PathContext;
@@ -135,7 +136,13 @@ impl PackageDownloader<'_> {
             return Ok(());
         }
 
+        let omits_dependencies = fs::read_to_string(file)?.lines().any(|it| it == NO_DEPENDENCIES);
         let resolve = |uv: &Uv| {
+            if omits_dependencies {
+                let arguments = ["--no-deps".into(), file.into()];
+                return uv.resolve(environment, Some(python), &arguments).map_err(io::Error::other);
+            }
+
             let mut resolver = PackageResolver::new(uv, environment, &constraints, scratch_dir);
             let resolution = resolver.resolve_for(Some(python)).map_err(io::Error::other)?;
             if resolution.avoidable_builds.is_empty() {

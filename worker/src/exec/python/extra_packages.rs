@@ -23,6 +23,10 @@ use crate::exec::{ExecError, HostCache, module};
 const PYTHON: &str = "python3";
 /// The subfolder of a cache entry that holds the packages.
 const SITE_DIR: &str = "site";
+/// This comment in a list allows packages that are published without a wheel.
+const ALLOW_SOURCES: &str = "# allow-sources";
+/// This comment in a list leaves out the dependencies of its packages.
+pub(super) const NO_DEPENDENCIES: &str = "# no-dependencies";
 
 /// The host caches used to install extra packages.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -58,7 +62,7 @@ impl ExtraPackages {
         let install_into = |folder: &Path| {
             eprintln!("cluster: adding {names} to the packages of {}", python.display());
             let uv = Uv::find(&self.environments, &[])?;
-            install(&uv, &python, &missing_lines, &installed_packages, folder)
+            install(&uv, &python, list, &missing_lines, &installed_packages, folder)
                 .map_err(|it| install_error(add_source_hint(it)))
         };
         let create_entry =
@@ -92,7 +96,7 @@ impl ExtraPackages {
 }
 
 fn package_name(requirement: &str) -> &str {
-    requirement.split(['<', '>', '=', ' ']).next().unwrap_or_default()
+    requirement.split(['<', '>', '=', ' ', '[', ';']).next().unwrap_or_default()
 }
 
 /// Returns the lines of `list` to install. A line ending in `# with NAME` applies only if an
@@ -114,6 +118,7 @@ fn missing_requirements<'a>(list: &'a str, installed_packages: &PackageVersions)
 fn install(
     uv: &Uv,
     python: &Path,
+    list: &str,
     missing_lines: &[&str],
     installed_packages: &PackageVersions,
     folder: &Path,
@@ -137,10 +142,17 @@ fn install(
         .arg("--python")
         .arg(python);
     resolve.arg("--output-file").arg(&resolved_file);
-    resolve.args(missing_lines.iter().map(|line| format!("--only-binary={}", package_name(line))));
+    let has_comment = |comment: &str| list.lines().any(|line| line == comment);
+    let mut options = vec!["--no-deps", "--compile-bytecode"];
+    if !has_comment(ALLOW_SOURCES) {
+        let names = missing_lines.iter().map(|line| package_name(line));
+        resolve.args(names.map(|name| format!("--only-binary={name}")));
+        options.push("--only-binary=:all:");
+    }
+    resolve.args(has_comment(NO_DEPENDENCIES).then_some("--no-deps"));
     run(resolve).map_err(io::Error::other)?;
 
-    let options = ["--no-deps", "--only-binary=:all:", "--compile-bytecode", "--target"];
+    options.push("--target");
     let mut install = uv.install_command(python, &options);
     install
         .arg(folder.join(SITE_DIR))

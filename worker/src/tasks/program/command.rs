@@ -11,22 +11,25 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use api::config::StoreSection;
-use api::exec::{ChannelServerAddress, StreamingSettings};
+use api::exec::{AddedPackages, ChannelServerAddress, StreamingSettings};
 use api::protocol::session::{ServeAssignment, TaskSecrets};
 use api::random::random_hex;
 use api::resources::TaskResources;
 use api::spec::command::{
-    CommandAssignment, CommandSpec, ImageSpec, PythonSpec, RANK_HOST_VARIABLE, RANK_SOCKET_VARIABLE,
+    ADDED_PACKAGES_VARIABLE, CommandAssignment, CommandSpec, FEATURES_MODULE, ImageSpec,
+    PythonSpec, RANK_HOST_VARIABLE, RANK_SOCKET_VARIABLE,
 };
+use api::spec::data_engine::NODE_VARIABLE;
 use api::{Rank, TaskId};
 use python::LibraryAlgorithm;
 use python::flow::MODULE as FLOW;
+use serde_json::json;
 use store::TrackingIdentity;
 
 use self::context::{CommandContext, PeerGroup};
 use super::machine::HostShare;
 use super::ranks::{self, Launcher};
-use super::{ControlChannel, RankOffer, ServingSetup, TaskProgram, mlflow, shell};
+use super::{ControlChannel, RankOffer, ServingSetup, TaskProgram, engine, mlflow, shell};
 use crate::exec::{
     ClusterRegistryAccess, Container, ExecPlan, Image, IsolatedNetwork, MpiGroup, NotebookRunner,
     OPT_ML, PACKAGE_FOLDER_VARIABLE, PythonEnvironment, RequirementsToKeep, StartMode, is_mpi,
@@ -95,6 +98,8 @@ pub(super) fn build_program(
     let mut environment =
         shell::merge_variables(&assignment.spec.shell, |name| std::env::var(name).ok());
     environment.extend(ranks::rank_variables(task, &assignment, &machine));
+    let engine_node = engine::describe_node(task, &assignment, &machine, context);
+    environment.extend(engine_node.map(|it| (NODE_VARIABLE.to_owned(), json!(it).to_string())));
     environment.extend(network.iter().flat_map(|it| it.variables(task.workload.as_str())));
 
     let offer = replica.is_none().then(|| command_context.rank_offer(&assignment));
@@ -160,6 +165,12 @@ pub(super) fn build_program(
         environment.insert("COHORT_SPOOL_DIR".into(), spool_dir.to_string_lossy().into_owned());
     }
 
+    // A query opens only the files of the hours that it needs.
+    if spec.module() == Some(FEATURES_MODULE) {
+        let histories = spec.channels.keys().filter(|name| name.starts_with("group"));
+        streamed_channels.extend(histories.cloned());
+    }
+
     let app_folder = folders.changes_dir(task).join("app");
     let client = tenancy.map(|it| it.client_config(app_folder.clone(), context));
     if client.is_some() {
@@ -177,7 +188,8 @@ pub(super) fn build_program(
         package_dir.iter().map(|it| (PACKAGE_FOLDER_VARIABLE.into(), it.display().to_string())),
     );
 
-    let app = spec.app.then_some(AppFolder(app_folder));
+    let app = AppFolder { path: app_folder, is_engine_ui: spec.engine.is_some() };
+    let app = (spec.serves_pages() && rank == Rank(0)).then_some(app);
     if let Some(app) = &app {
         app.add_variables(&spec.name, &identity.user, &mut environment);
     }
@@ -233,6 +245,11 @@ pub(super) fn build_program(
 
     let has_own_packages = python::hub::is_hub_module(spec.module());
     let module = spec.module().map(|name| command_context.module(name));
+    let added_modules = Vec::from_iter(spec.added_modules().into_iter().map(str::to_owned));
+    let added_packages = (!added_modules.is_empty()).then(|| AddedPackages {
+        modules: added_modules,
+        installer: command_context.extra_packages(),
+    });
     let notebook = spec.notebook().map(|_| NotebookRunner {
         module: command_context.module(NotebookRunner::MODULE),
         extra_packages: command_context.extra_packages(),
@@ -324,6 +341,8 @@ pub(super) fn build_program(
         python,
         module,
         extra_packages,
+        added_packages,
+        has_engine: spec.engine.is_some(),
         notebook,
         opt_ml,
         model,
@@ -505,11 +524,15 @@ fn serving_setup(
         LibraryAlgorithm::from_command(spec).is_some() || spec.module() == Some(FLOW);
     let generated_requirements =
         PythonSpec { requirements: "requirements.txt".into(), force_reinstall: false };
+    // The model needs neither the clients of the command's data sources nor its engine.
+    let mut environment = spec.environment.clone();
+    environment.remove(ADDED_PACKAGES_VARIABLE);
+
     let program = CommandSpec {
         python: python.or(writes_requirements.then_some(generated_requirements)),
         sagemaker: true,
         resources: TaskResources { gpus: spec.resources.gpus, ..TaskResources::default() },
-        environment: spec.environment.clone(),
+        environment,
         shell: shell::for_serving(spec),
         ..CommandSpec::new(spec.name.clone(), Vec::new())
     };

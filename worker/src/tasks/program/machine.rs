@@ -51,14 +51,27 @@ impl HostShare<'_> {
         }
     }
 
+    /// Returns the CPU count of a process that splits the host with the workload's others.
+    pub(super) fn exclusive_cpus(&self, spec: &CommandSpec) -> u32 {
+        match spec.resources.cpus {
+            Some(_) => self.cpus(spec),
+            None => self.cpus(spec).min(self.cpu_share()),
+        }
+    }
+
+    /// Returns the process's memory limit, or else its share of the host or of its instance type.
+    pub(super) fn memory(&self, spec: &CommandSpec) -> ByteSize {
+        let host_share = ByteSize(self.host.memory.0 / u64::from(self.processes.max(1)));
+        let instance_memory = spec.instance.as_ref().map(|instance| instance.size.memory);
+        let instance_memory = instance_memory.filter(|memory| memory.0 > 0);
+        spec.resources.memory.unwrap_or(instance_memory.map_or(host_share, |it| it.min(host_share)))
+    }
+
     /// Returns the number of compute threads. Instances and replicas split the host's CPUs. Other
     /// processes get one thread each if there are several, as with torchrun.
     pub(super) fn threads(&self, spec: &CommandSpec) -> u32 {
-        match spec.resources.cpus {
-            Some(_) => self.cpus(spec),
-            None if spec.sagemaker || self.processes <= 1 => self.cpus(spec).min(self.cpu_share()),
-            None => 1,
-        }
+        let has_own_cpus = spec.resources.cpus.is_some() || spec.sagemaker || self.processes <= 1;
+        if has_own_cpus { self.exclusive_cpus(spec) } else { 1 }
     }
 
     /// Describes the resources that the process requested but does not get.

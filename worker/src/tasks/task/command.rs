@@ -65,7 +65,7 @@ impl Task {
         );
         folders.is_bundled_by_exec =
             serving.as_ref().is_some_and(|serving| serving.is_bundled_by_exec);
-        folders.is_app = self.program.app.is_some();
+        folders.is_app = self.program.app.as_ref().is_some_and(|app| !app.is_engine_ui);
         folders.stop_requested = live_state.stop_requested.clone();
         let store_wait = StoreWaitMonitor {
             task: id.clone(),

@@ -52,6 +52,13 @@ pub(super) fn validate_spec(spec: &CommandSpec) -> Result<(), Rejection> {
             spec.ranks.max()
         )));
     }
+    if let Some(engine) =
+        spec.engine.filter(|_| spec.app || spec.spares() > 0 || spec.group_size() > 1)
+    {
+        return Err(Rejection::Invalid(format!(
+            "a command on {engine} cannot be an app, or have spares or replica groups"
+        )));
+    }
     validate_group_size(spec)?;
     spec.metric_watch().validate().map_err(|error| Rejection::Invalid(error.to_string()))?;
     spec.queue.check().map_err(|error| Rejection::Invalid(error.to_string()))?;
@@ -83,6 +90,7 @@ pub(super) fn build_assignment(
         output.uri.rsplit_once(&format!("/{run}/")).map(|(outputs_root, _)| outputs_root.to_owned())
     });
 
+    let is_new_node = spec.engine.is_some() && workload.phase() == Phase::Running;
     let mut assignment = CommandAssignment {
         // Clear the fields that only the leader uses. Workers of release 2e51e9c would reject them.
         spec: CommandSpec {
@@ -115,7 +123,7 @@ pub(super) fn build_assignment(
         restore: workload.status.checkpoint.clone(),
         secret: None,
         spare: false,
-        is_joining: workload.is_process_group(),
+        is_joining: workload.is_process_group() || is_new_node,
         is_standby: false,
         has_spares: spec.spares() > 0,
         snapshots: Some(snapshots),
@@ -200,6 +208,11 @@ impl Leader {
 
         let Some(gang) = self.gangs.get_mut(&command.id) else { return };
         presence.record_exits(gang, &unobserved_exit_cause(), now);
+        if self.drop_lost_nodes(draft, command, spec) {
+            return;
+        }
+
+        let Some(gang) = self.gangs.get_mut(&command.id) else { return };
         let is_unfinished =
             |placement: &&Placement| !command.status.completed_ranks.contains(&placement.rank);
         let leaving_placement = command
@@ -296,7 +309,8 @@ impl Leader {
                 .task(command, placement)
                 .is_some_and(|task| task.stage >= TaskStage::Started)
         };
-        let app_placement = presence.present.first().filter(|_| spec.app);
+        let app_placement =
+            presence.present.first().filter(|it| it.rank.0 == 0 && spec.serves_pages());
         let app_address =
             app_placement.and_then(|placement| self.workers.task(command, placement)?.address);
         if command.phase() == Phase::Starting
@@ -315,6 +329,8 @@ impl Leader {
             });
         } else if app_address.is_some() && app_address != command.status.app {
             self.update_status(draft, command, |status| status.app = app_address);
+        } else if spec.engine.is_some() {
+            self.maintain_nodes(draft, command, spec);
         } else {
             self.reconcile_standbys(draft, command);
         }

@@ -51,6 +51,7 @@ pub(super) fn command_spec(name: &str, args: &ScriptArgs<'_>) -> CommandSpec {
     spec.sagemaker = args.has_flag("opt-ml") || args.has_flag("processing");
     spec.processing = args.has_flag("processing").then(Default::default);
     spec.network_isolation = args.has_flag("isolated");
+    spec.engine = args.options.get("engine").map(|name| name.parse().expect("an engine"));
 
     let mut recovery = CommandSpec::DEFAULT_RECOVERY;
     recovery.spares = args.numeric_option("spares").unwrap_or_default() as u32;

@@ -3,11 +3,12 @@
 
 use std::cell::Cell;
 use std::fs::File;
+use std::num::NonZeroU32;
 use std::path::{Path, PathBuf};
 
 use api::protocol::row_error::RowError;
 use api::spec::buckets::is_object_uri;
-use api::units::TimeSpan;
+use api::units::{ByteSize, TimeSpan};
 use clap::Args;
 use client::ClusterClient;
 use client::features::{BatchError, BatchReader};
@@ -84,6 +85,12 @@ pub struct JoinFeaturesArgs {
     /// Leave out values that were older than this [default: the expiry of each group].
     #[arg(long, value_name = "TIME")]
     max_age: Option<TimeSpan>,
+    /// Split the join among N processes, on different hosts if possible. More than one needs Java.
+    #[arg(long, value_name = "N", default_value = "1")]
+    ranks: NonZeroU32,
+    /// Memory for each process, such as 2GiB [default: about 1.5GB; with --ranks, the host's].
+    #[arg(long)]
+    memory: Option<ByteSize>,
     #[command(flatten)]
     reading: TableReadFlags,
     /// The .csv or .parquet file for the result, as a path or as s3://bucket/key.
@@ -338,6 +345,8 @@ pub(super) async fn join(global: &GlobalArgs, args: &JoinFeaturesArgs) -> Result
     let task = json!({ "do": "join", "keys": id_columns, "time": args.time, "max_age": max_age });
     let offline_task = OfflineTask {
         groups: groups.iter().collect(),
+        ranks: Some(args.ranks),
+        memory: args.memory,
         ..args.reading.offline_task(&args.table, task)?
     };
     run_to_file(global, offline_task, &args.output).await

@@ -90,6 +90,7 @@ pub fn build_spec(args: &RunArgs) -> Result<CommandSpec> {
         pipes: args.pipe.iter().cloned().collect(),
         streamed_channels: args.stream.iter().cloned().collect(),
         sagemaker: args.sagemaker,
+        engine: args.engine,
         network_isolation: args.network_isolation,
         python,
         image,

@@ -8,7 +8,9 @@ use std::path::{Path, PathBuf};
 use api::protocol::app::SECRET_VARIABLE;
 use api::protocol::events::ModelArtifact;
 use api::protocol::session::{ServeAssignment, TaskSecrets};
-use api::spec::command::{BUILD_MODULE, CommandAssignment, CommandSpec, FolderIsolation};
+use api::spec::command::{
+    BUILD_MODULE, CommandAssignment, CommandSpec, FOLLOW_MODULE, FolderIsolation,
+};
 use api::{Rank, TaskId};
 
 use crate::exec::{
@@ -18,7 +20,7 @@ use crate::exec::{
 use crate::tasks::context::WorkerContext;
 use crate::tasks::program::machine::HostShare;
 use crate::tasks::program::ranks::Launcher;
-use crate::tasks::program::{RankOffer, STARTED_BY_LAUNCHER};
+use crate::tasks::program::{RankOffer, STARTED_BY_LAUNCHER, engine};
 use crate::tasks::run_folder::{FolderLayout, STORED_DATA_DIR};
 use crate::tenant::jail::Jail;
 use crate::tenant::{TaskTenancy, is_replaced_by_task_credentials, redirect_endpoint_to_tunnel};
@@ -51,6 +53,7 @@ impl CommandContext<'_> {
             (Launcher::detect(&spec.argv).is_some(), STARTED_BY_LAUNCHER),
             (spec.network_isolation, "the members of an isolated network cannot change"),
             (spec.app, "it is an app"),
+            (spec.engine.is_some(), "it runs on an engine"),
         ];
 
         RankOffer {
@@ -210,8 +213,18 @@ impl CommandContext<'_> {
             secrets.insert(name.clone(), value.reveal().to_owned());
         }
 
-        if spec.app {
+        if spec.serves_pages() {
             secrets.insert(SECRET_VARIABLE.to_owned(), task_secrets.app.reveal().to_owned());
+        }
+
+        // The AWS variables may be the user's, for Kinesis, so the cluster gets its own.
+        if spec.module() == Some(FOLLOW_MODULE)
+            && let Some(tunnel) = &context.cluster_access.tunnel
+        {
+            let key =
+                format!("{}.{}", task_secrets.credential_id, task_secrets.credential.reveal());
+            secrets.insert("COHORT_FEATURES_URL".to_owned(), tunnel.url.clone());
+            secrets.insert("COHORT_FEATURES_KEY".to_owned(), key);
         }
 
         if spec.module() == Some(BUILD_MODULE) {
@@ -228,6 +241,9 @@ impl CommandContext<'_> {
         match tenancy.zip(client) {
             Some((tenancy, client)) => tenancy.add_credentials(spec, client, context, &mut secrets),
             None => redirect_endpoint_to_tunnel(spec, context, &mut secrets),
+        }
+        if spec.engine.is_some() {
+            engine::add_secrets(spec, task_secrets, context, &mut secrets);
         }
         Ok(secrets)
     }

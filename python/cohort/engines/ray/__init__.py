@@ -1,0 +1,1 @@
+"""Runs Ray on the nodes of a command."""

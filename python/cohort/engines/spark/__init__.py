@@ -1,0 +1,1 @@
+"""Runs Spark in standalone mode on the nodes of a command."""
