@@ -8,7 +8,6 @@ import json
 import os
 import re
 import shutil
-import socket
 import subprocess
 import sys
 import urllib.error
@@ -23,7 +22,7 @@ import ray
 sys.dont_write_bytecode = True
 sys.path.insert(0, str(Path(__file__).parents[2] / "benches"))
 from compatibility.offline import count_outbound_attempts, isolate_network
-from harness.cluster import Cluster, wait_until
+from harness.cluster import wait_until
 from harness.separate_hosts import SeparateHosts, file_object
 
 program, folder = sys.argv[1], Path(sys.argv[2])
@@ -221,10 +220,13 @@ print("submission", "accepted" if code == 0 else "refused")
 VICTIM = """
 import os, sys
 if sys.argv[1] == "ray":
+    import ray
+    assert ray.get(ray.remote(lambda: 3).remote()) == 3
     print("address", os.environ["RAY_ADDRESS"])
 else:
     import pyspark
     context = pyspark.SparkContext()
+    assert context.range(3).count() == 3
     print("address", context.master)
 pause()
 """
@@ -240,22 +242,23 @@ def listening_ports():
 
 
 def outsiders():
-    """Without roles, nothing but the engine's own authentication stands in the way."""
+    """The intruder is a command of another project, on the same hosts."""
     code = write_code(victim=PAUSE + VICTIM, intruder=INTRUDER)
-    with start_offline(hosts=2) as cluster:
+    with start_offline(hosts=3) as cluster:
+        cluster.run("user", "add", "--administrator", "ada")
+        cluster.run("project", "add", "other")
+        cluster.run("roles", "on", "--strict")
         cluster_ports = listening_ports()
+
         for engine in ("spark", "ray"):
             output_of(cluster, engine, "--detach", "--name", engine, "python", "victim.py", engine)
             cluster.wait_for_log(engine, "paused")
             address = re.search(r"address (\S+)", cluster.logs(engine))[1]
 
             ports = listening_ports() - cluster_ports
-            environment = {**os.environ, "SPARK_LOCAL_IP": "127.0.0.1"}
-            command = [sys.executable, code / "intruder.py", engine, address, *ports]
-            result = subprocess.run(
-                command, capture_output=True, text=True, check=True, env=environment
-            )
-            assert result.stdout == "submission refused\n", result
+            run = ["--project=other", "run", "--cpus=1", "--env=SPARK_LOCAL_IP=127.0.0.1"]
+            output = cluster.run(*run, "python", "intruder.py", engine, address, *ports, cwd=code)
+            assert output == "submission refused\n", output
             cluster.run("stop", engine)
             cluster.wait_for_phase("command", engine, "stopped")
 
@@ -264,8 +267,9 @@ FLOW = """
 target = "label"
 source.uri = "s3://generated/sales.csv"
 steps = [
-    { type = "fill", columns = ["price"], method = "mean" },
+    { type = "drop", columns = ["code"] },
     { type = "duplicates", columns = ["id"] },
+    { type = "fill", columns = ["price"], method = "mean" },
     { type = "scale", columns = ["price"] },
     { type = "sort", columns = ["town", "price"] },
     { type = "encode", columns = ["town"], method = "ordinal" },
@@ -278,7 +282,7 @@ def partitioned_flow():
     source = folder / "sales.csv"
     duckdb.sql(
         "COPY (SELECT range % 900000 AS id, nullif(hash(range) % 1000, 0) / 7 AS price, 't' || range % 13 AS town, "
-        "range % 3 = 0 AS label, 1.7e9::BIGINT + range AS at, md5(range::VARCHAR) || md5((-range)::VARCHAR) AS code "
+        "range % 3 = 0 AS label, 1.7e9::BIGINT + range AS at, md5(range::VARCHAR) || repeat('x', 300) AS code "
         f"FROM range(1000000)) TO '{source}'"
     )
     (folder / "flow.toml").write_text(FLOW)
@@ -288,8 +292,8 @@ def partitioned_flow():
         options = ["--ranks=3", "--memory=2GiB", "--output=three", "--name=three", "--detach"]
         cluster.run("flow", "run", "flow.toml", *options)
         cluster.wait_for_log("three", "step 2")
-        for name in ("w1", "w2", "w3"):
-            assert cluster.servers[name].sent_bytes <= source.stat().st_size / 2, name
+        shares = [it.sent_bytes / source.stat().st_size for it in cluster.servers.values()]
+        assert max(shares) <= 0.5, shares
 
         cluster.kill_last_executor("three")
         assert cluster.wait_for_phase("command", "three", "succeeded")["restarts"] == 0
@@ -317,6 +321,8 @@ def partitioned_join():
     )
 
     with SeparateHosts(program, folder, 2) as cluster:
+        cluster.run("user", "add", "--administrator", "ada")
+        cluster.run("roles", "on", "--strict")
         cluster.run("features", "create", "g", "--from=events.csv", "--id=id", "--time=at")
         for ranks in ("1", "2"):
             options = ["--features=g", "--time=at", "--ranks", ranks, "--output", f"{ranks}.csv"]

@@ -77,13 +77,13 @@ def processors(cluster):
     PySparkProcessor(framework_version="3.1", **instances).run(
         "job.py",
         submit_py_files=["halves.py"],
-        arguments=["s3://cohort/in.csv", "s3://cohort/direct"],
+        arguments=["s3://cohort/in.csv", "s3://cohort/halves"],
         configuration=[{"Classification": "spark-defaults", "Properties": properties}],
         spark_event_logs_s3_uri="s3://cohort/events",
         job_name="direct",
         logs=False,
     )
-    assert read_numbers(s3, "direct/") == halves
+    assert read_numbers(s3, "halves/") == halves
     assert "setting 7 3.5" in cluster.logs("direct")
     assert s3.list_objects_v2(Bucket="cohort", Prefix="events/")["KeyCount"]
 

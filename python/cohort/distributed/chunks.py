@@ -24,8 +24,22 @@ class Summary(NamedTuple):
     details: Any = None
 
 
+class LocalCopy(NamedTuple):
+    """Stands for the chunks of a file that lies on an executor's disk."""
+
+    table: str
+    source: int
+    path: str
+
+
+class MissingCopy(NamedTuple):
+    """The only result of a task that ran on another executor than its `LocalCopy`."""
+
+    source: int
+
+
 # The key is the partition to which the record goes.
-Record = tuple[int, Chunk | Summary]
+Record = tuple[int, Chunk | Summary | LocalCopy | MissingCopy]
 
 
 def read_chunks(file: Path, table: str, source: int) -> Iterator[Chunk]:
@@ -42,17 +56,28 @@ class ReceivedFiles:
     def __init__(self, folder: Path, records: Iterable[Record]) -> None:
         self.summaries = list[Summary]()
         self.paths = dict[tuple[str, int], Path]()
+        self.missing_copies = list[int]()
+        self.folder = folder
+        self.add(records)
+
+    def add(self, records: Iterable[Record]) -> None:
         for _, item in records:
             if isinstance(item, Summary):
                 self.summaries.append(item)
-                continue
+            elif isinstance(item, LocalCopy):
+                self.paths[item.table, item.source] = Path(item.path)
+            elif isinstance(item, MissingCopy):
+                self.missing_copies.append(item.source)
+            else:
+                self.write(item)
 
-            key = (item.table, item.source)
-            mode = "r+b" if key in self.paths else "wb"
-            path = self.paths.setdefault(key, folder / f"{item.table}-{item.source}")
-            with path.open(mode) as stream:
-                stream.seek(item.offset)
-                stream.write(item.data)
+    def write(self, chunk: Chunk) -> None:
+        key = (chunk.table, chunk.source)
+        mode = "r+b" if key in self.paths else "wb"
+        path = self.paths.setdefault(key, self.folder / f"{chunk.table}-{chunk.source}")
+        with path.open(mode) as stream:
+            stream.seek(chunk.offset)
+            stream.write(chunk.data)
 
     def of_table(self, table: str) -> list[Path]:
         """Returns the files in the order of their partitions, which keeps the order of the rows."""

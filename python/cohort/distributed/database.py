@@ -38,15 +38,13 @@ from .tasks import (
     store_rows,
 )
 
-PLACEHOLDER_CONDITION = (
-    "error('internal error: a partitioned table was read on the driver' || range)"
-)
 # A cached table up to this size moves to the driver, where queries start at once.
 MAX_REPLICATED_CELLS = 1_000_000
 # A source is divided again if one partition has this many times its share.
 MAX_IMBALANCE = 3
 MIN_REBALANCED_ROWS = 100_000
 MAX_NOTES_PER_SOURCE = 5
+BYTES_PER_CELL = 8
 
 
 @dataclass(frozen=True)
@@ -78,14 +76,21 @@ class PartitionedDatabase(Database):
         super().__init__(folder, memory)
         self.max_memory = 2 * memory
         self.partition_count = partition_count
-        self.scheduler = Scheduler(context, partition_count, input_bytes)
+        self.scheduler = Scheduler(context, partition_count)
+        # About the size of the sources as text.
+        self.input_bytes = input_bytes
         # Queries are searched for table names, which must not occur in a user's text.
         self.prefix = f"t{uuid.uuid4().hex[:12]}_"
         self.partitioned = dict[str, PartitionedTable]()
         self.replicated = dict[str, ReplicatedView]()
         self.definitions = list[str]()
-        # By the file to which one host would write the rows. None marks a sample, which stays on the driver.
-        self.pending_reads = dict[Path, PendingRead | None]()
+        # By the SQL that `keep` has returned.
+        self.row_counts = dict[str, int]()
+        # Both hold the files to which one host would write the parsed rows. Samples stay on the driver.
+        self.pending_reads = dict[Path, PendingRead]()
+        self.samples = set[Path]()
+        # The last result of `cache` for each name.
+        self.cached = dict[str, str]()
 
     def new_name(self) -> str:
         return f"{self.prefix}{next(self.numbers)}"
@@ -99,21 +104,23 @@ class PartitionedDatabase(Database):
     def register(self, table: PartitionedTable, schema: Schema, has_place: bool = False) -> str:
         name = table.view.name
         self.partitioned[name] = table
-        self.all(f"CREATE VIEW {name} AS {schema.empty_query(PLACEHOLDER_CONDITION, has_place)}")
+        self.all(f"CREATE VIEW {name} AS {schema.placeholder_query(has_place)}")
         return f"(FROM {name})"
+
+    def build_task(self, query: str, output: Output) -> tuple[Task, list[Dataset]]:
+        """Returns a task that has the tables in `query`, and its inputs."""
+        tables = self.tables_in(query)
+        names = self.names_in(" ".join([query, *self.definitions]))
+        replicas = [self.replicated[it] for it in names if it in self.replicated]
+        task = Task([*(it.view for it in tables), *replicas], list(self.definitions), output)
+
+        inputs = [it.dataset for it in tables if it.dataset is not None]
+        return task, inputs or [self.scheduler.file_readers]
 
     def plan(self, query: str, output: Output, is_shuffled: bool = False) -> Dataset:
         """Describes what `output` yields in each partition of the tables in `query`."""
-        tables = self.tables_in(query)
-        names = self.names_in(" ".join([query, *self.definitions]))
-        views = [
-            *(it.view for it in tables),
-            *(self.replicated[it] for it in names if it in self.replicated),
-        ]
-
-        inputs = [it.dataset for it in tables if it.dataset is not None]
-        task = Task(views, list(self.definitions), output)
-        return self.scheduler.apply(task, inputs or [self.scheduler.file_readers], is_shuffled)
+        task, inputs = self.build_task(query, output)
+        return self.scheduler.apply(task, inputs, is_shuffled)
 
     @contextmanager
     def explain_memory_errors(self, query: str) -> Iterator[None]:
@@ -146,13 +153,22 @@ class PartitionedDatabase(Database):
             return self.scheduler.store(dataset)
 
     def fetch(self, query: str, output: Output, is_large: bool) -> ReceivedFiles:
-        dataset = self.plan(query, output)
-        tables = self.tables_in(query)
-        if all(it.dataset is None for it in tables) and not is_large:
-            self.scheduler.remember_hosts(dataset)
-
+        task, inputs = self.build_task(query, output)
+        partition_bytes = self.estimate_partition_bytes(query) if is_large else 0
         with self.explain_memory_errors(query):
-            return self.scheduler.fetch(dataset, self.folder, is_large)
+            return self.scheduler.fetch(task, inputs, self.folder, partition_bytes)
+
+    def estimate_partition_bytes(self, query: str) -> int:
+        """Estimates the size of a query's result in its largest partition."""
+        views = [it.view for it in self.tables_in(query)]
+        places = [it.first_places or () for it in views if isinstance(it, StoredView)]
+        rows = max(
+            (end - start for it in places for start, end in itertools.pairwise(it)), default=0
+        )
+
+        # Long texts make the first estimate the larger one, and added rows or columns the second.
+        cells = rows * len(self.describe_columns(query))
+        return max(self.input_bytes // self.partition_count, cells * BYTES_PER_CELL)
 
     def gather(self, query: str, is_large: bool = False) -> str:
         if not self.tables_in(query):
@@ -161,6 +177,10 @@ class PartitionedDatabase(Database):
         view = StoredView(self.new_name(), Schema.of(self, query))
         received = self.fetch(query, partial(store_rows, query, view), is_large)
         return f"({view.schema.read_query(received.of_table(view.name))})"
+
+    def count(self, rows: str, sql: str = "*") -> int:
+        known_count = self.row_counts.get(rows) if sql == "*" else None
+        return super().count(rows, sql) if known_count is None else known_count
 
     def replicate(self, query: str) -> str:
         name = self.new_name()
@@ -238,9 +258,13 @@ class PartitionedDatabase(Database):
         self, view: StoredView, dataset: Dataset, sizes: Sequence[int]
     ) -> tuple[str, int]:
         view = replace(view, first_places=[0, *itertools.accumulate(sizes)])
-        return self.register(PartitionedTable(view, dataset), view.schema, True), sum(sizes)
+        rows = self.register(PartitionedTable(view, dataset), view.schema, True)
+        self.row_counts[rows] = sum(sizes)
+        return rows, sum(sizes)
 
     def cache(self, name: str, query: str) -> str:
+        if name in self.cached:
+            self.drop(self.cached.pop(name))
         if not self.tables_in(query):
             return self.replicate(query)
 
@@ -254,13 +278,13 @@ class PartitionedDatabase(Database):
             PartitionedTable(view, dataset, keys[:1] if has_keys else ()), view.schema
         )
 
+        self.cached[name] = table
         is_small = rows * len(view.schema.columns) <= MAX_REPLICATED_CELLS
         return self.replicate(f"FROM {table}") if is_small else table
 
     def drop(self, table_sql: str) -> None:
         if tables := self.tables_in(table_sql):
-            assert tables[0].dataset, "`keep` has returned it"
-            tables[0].dataset.unpersist()
+            self.scheduler.drop(tables[0].dataset)
         else:
             super().drop(table_sql)
 
@@ -274,7 +298,8 @@ class PartitionedDatabase(Database):
         return Table(source, dict(zip(names, aliases, strict=True)), count, is_named)
 
     def align(self, rows: str, other: str) -> str:
-        if self.tables_in(rows) or not self.tables_in(other):
+        assert not self.tables_in(rows), "the rows are in this process"
+        if not self.tables_in(other):
             return rows
 
         local_rows, _ = super().keep(f"FROM {rows}")
@@ -290,6 +315,7 @@ class PartitionedDatabase(Database):
             for start, end in itertools.pairwise([0, *itertools.accumulate(sizes)]):
                 file = self.new_file("parquet")
                 view.schema.write(self, f"{query} WHERE place >= {start} AND place < {end}", file)
+                self.input_bytes += file.stat().st_size
                 yield file
 
         dataset = self.scheduler.send(view.name, write_partitions())
@@ -312,9 +338,13 @@ class PartitionedDatabase(Database):
     def scan_parquet(self, files: Sequence[Path], has_positions: bool = False) -> str:
         paths = channels.find_all(list(files))
         schema = Schema.of(self, f"FROM {parquet_scan(files)}")
+        if paths is None and not has_positions:
+            return parquet_scan(files)
         if paths is None:
-            positions = ", file_index, file_row_number" if has_positions else ""
-            rows, _ = self.spread(f"SELECT *{positions} FROM {parquet_scan(files)}")
+            # A user's column could be named `place` or `rowid`, and would then replace the row number.
+            aliases = ", ".join(f"p{index}" for index in range(len(schema.columns)))
+            scan = f"{parquet_scan(files)} t({aliases})"
+            rows, _ = self.spread(f"SELECT *, file_index, file_row_number FROM {scan}")
             return f"(SELECT * EXCLUDE (place) FROM {rows})"
 
         pieces = sources.divide_parquet(self, files, paths, self.partition_count)
@@ -332,8 +362,8 @@ class PartitionedDatabase(Database):
     ) -> reader.Table:
         paths = channels.find_all(list(files))
         if options.get("limit") is not None:
-            self.pending_reads[output] = None
-        if output in self.pending_reads or paths is None or reader.is_parsed_whole(files[0]):
+            self.samples.add(output)
+        if output in self.samples or paths is None or reader.is_parsed_whole(files[0]):
             return super().parse_table(files, output, root, direct, **options)
 
         source = sources.TextSource(paths, channels.ChannelPath.find(root), options)
@@ -352,10 +382,10 @@ class PartitionedDatabase(Database):
     def keep_parsed(
         self, table: reader.Table, output: Path, query_for: Callable[[Path], str]
     ) -> tuple[str, int]:
-        if output not in self.pending_reads:
-            return self.spread(query_for(output))
-        if (pending := self.pending_reads.pop(output)) is None:
+        if output in self.samples:
             return super().keep_parsed(table, output, query_for)
+        if (pending := self.pending_reads.pop(output, None)) is None:
+            return self.spread(query_for(output))
 
         output.touch()
         view = StoredView(self.new_name(), Schema.of(self, query_for(output)))

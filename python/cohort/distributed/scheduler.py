@@ -1,15 +1,17 @@
 """The few things that Spark is asked to do. Every dataset has the same partitions, so any two line up."""
 
+import itertools
 from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 from pyspark import SparkContext, StorageLevel
 
-from .chunks import Chunk, ReceivedFiles, Record, Summary, read_chunks
+from .chunks import CHUNK_BYTES, Chunk, LocalCopy, ReceivedFiles, Record, Summary, read_chunks
 from .errors import decode_errors
-from .tasks import Task
+from .tasks import Task, copy_to_disk
 
 # A PySpark RDD of records.
 Dataset = Any
@@ -32,15 +34,22 @@ def assign_stripe(stripes: int, record: Record) -> Record:
     return index * stripes + stripe, item
 
 
+def remove_copy(record: Record) -> None:
+    if isinstance(record[1], LocalCopy):
+        Path(record[1].path).unlink(missing_ok=True)
+
+
 def unpack_broadcast(index: int, chunks: Any, _: object) -> Iterator[Record]:
     return ((index, chunk) for chunk in chunks.value)
 
 
 class Scheduler:
-    def __init__(self, context: SparkContext, partition_count: int, input_bytes: int) -> None:
+    def __init__(self, context: SparkContext, partition_count: int) -> None:
         self.context = context
         self.partition_count = partition_count
-        self.stripes = 1 + input_bytes // partition_count // STRIPE_BYTES
+        # For each stored dataset's id, a small dataset that names its files. Reading a file is much faster than
+        # getting its chunks from Spark, but only the chunks are available on every executor.
+        self.local_copies = dict[int, Dataset]()
         # The input of tasks that read files. Spark runs them where it keeps this, so a host reads the same part of
         # the files each time, and finds it in its cache.
         self.file_readers: Dataset = self.shuffle(context.parallelize([], 1))
@@ -69,26 +78,53 @@ class Scheduler:
     def store(self, records: Dataset) -> list[Summary]:
         """Computes a dataset and keeps it on the executors' disks."""
         records.persist(StorageLevel.DISK_ONLY)
+        copies = records.mapPartitionsWithIndex(copy_to_disk).persist(StorageLevel.DISK_ONLY)
+        self.local_copies[records.id()] = copies
         with decode_errors():
-            return sorted(records.mapPartitions(select_summaries).collect())
+            return sorted(it for _, it in copies.collect() if isinstance(it, Summary))
 
-    def fetch(self, records: Dataset, folder: Path, is_large: bool) -> ReceivedFiles:
-        """Computes a dataset and writes its files to the driver's disk."""
+    def drop(self, records: Dataset) -> None:
+        """Frees the disk space of a stored dataset."""
+        copies = self.local_copies.pop(records.id())
         with decode_errors():
-            if not is_large or self.stripes == 1:
-                return ReceivedFiles(folder, records.collect())
+            copies.foreach(remove_copy)
+        copies.unpersist()
+        records.unpersist()
 
-            stripes = records.map(partial(assign_stripe, self.stripes))
-            stripes = stripes.partitionBy(self.partition_count * self.stripes, same_number)
-            return ReceivedFiles(folder, stripes.toLocalIterator(prefetchPartitions=True))
+    def fetch(
+        self, task: Task, inputs: Sequence[Dataset], folder: Path, partition_bytes: int
+    ) -> ReceivedFiles:
+        """Runs a task and writes its files to the driver's disk. `partition_bytes` is 0 if they are small."""
+        copies = self.local_copies.get(inputs[0].id()) if len(inputs) == 1 else None
+        records = self.apply(task, [copies] if copies else inputs)
+        if inputs[0] is self.file_readers and not partition_bytes:
+            self.remember_hosts(records)
+
+        with decode_errors():
+            received = ReceivedFiles(folder, self.collect(records, partition_bytes))
+            # Spark prefers the executor that has a copy, but gives an idle one any task.
+            if received.missing_copies:
+                records = self.apply(replace(task, only_partitions=received.missing_copies), inputs)
+                received.add(self.collect(records, partition_bytes))
+        return received
+
+    def collect(self, records: Dataset, partition_bytes: int) -> Iterable[Record]:
+        if partition_bytes * self.partition_count <= STRIPE_BYTES:
+            return list(records.collect())
+
+        stripe_count = 1 + partition_bytes // STRIPE_BYTES
+        stripes = records.map(partial(assign_stripe, stripe_count))
+        stripes = stripes.partitionBy(self.partition_count * stripe_count, same_number)
+        return iter(stripes.toLocalIterator(prefetchPartitions=True))
 
     def send(self, table: str, files: Iterable[Path]) -> Dataset:
         """Makes each of the driver's files one partition, and deletes it."""
-        partitions = []
+        pieces = []
         for index, file in enumerate(files):
-            # Unlike other ways to send data, a broadcast can wait on the driver's disk.
-            chunks = self.context.broadcast(list(read_chunks(file, table, index)))
-            unpack = partial(unpack_broadcast, index, chunks)
-            partitions.append(self.context.parallelize([index], 1).flatMap(unpack))
+            chunks = read_chunks(file, table, index)
+            while batch := list(itertools.islice(chunks, STRIPE_BYTES // CHUNK_BYTES)):
+                # Unlike other ways to send data, a broadcast can wait on the driver's disk.
+                unpack = partial(unpack_broadcast, index, self.context.broadcast(batch))
+                pieces.append(self.context.parallelize([index], 1).flatMap(unpack))
             file.unlink()
-        return self.shuffle(self.context.union(partitions))
+        return self.shuffle(self.context.union(pieces))

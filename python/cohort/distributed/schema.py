@@ -42,7 +42,7 @@ class Schema:
     def read_query(self, files: Sequence[Path], first_place: int | None = None) -> str:
         """With `first_place`, the column `place` numbers the rows of the only file."""
         if not files:
-            return self.empty_query("false", first_place is not None)
+            return self.empty_query(first_place is not None)
 
         values = [
             f"CAST(c{index} AS {sql_type}) AS {quoted(name)}"
@@ -53,8 +53,15 @@ class Schema:
         scan = f"read_parquet({sql_path_list(files)}, hive_partitioning = false)"
         return f"SELECT {', '.join(values)} FROM {scan}"
 
-    def empty_query(self, condition: str, has_place: bool) -> str:
-        values = [f"CAST(NULL AS {sql_type}) AS {quoted(name)}" for name, sql_type in self.columns]
-        if has_place:
-            values.append("NULL::BIGINT AS place")
-        return f"SELECT {', '.join(values)} FROM range(1) WHERE {condition}"
+    def empty_query(self, has_place: bool = False) -> str:
+        return f"SELECT {self.select_list('NULL', has_place)} WHERE false"
+
+    def placeholder_query(self, has_place: bool) -> str:
+        """Returns a query that can be described, but fails if it runs."""
+        # Neither the values nor the condition may be constant, or DuckDB could answer without them.
+        failure = "error('internal error: a partitioned table was read on the driver' || range)"
+        return f"SELECT {self.select_list(failure, has_place)} FROM range(1) WHERE {failure}"
+
+    def select_list(self, value: str, has_place: bool) -> str:
+        columns = [*self.columns, *([("place", "BIGINT")] if has_place else [])]
+        return ", ".join(f"CAST({value} AS {it}) AS {quoted(name)}" for name, it in columns)

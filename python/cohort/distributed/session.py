@@ -16,6 +16,7 @@ from .database import PartitionedDatabase
 PARTITION_BYTES = 128 * MIB
 # A shuffle writes a file for each pair of partitions.
 MAX_PARTITIONS = 1024
+PARTITIONS_PER_CORE_OF_UNKNOWN_SIZE = 4
 # About how much larger these files are as text.
 COMPRESSION_RATIO = 3
 COMPRESSED_SUFFIXES = (".parquet", ".gz", ".zst")
@@ -23,12 +24,14 @@ PROGRESS_SECONDS = 10
 SETTINGS = {
     # The partitions are compressed already.
     "spark.rdd.compress": "false",
+    "spark.shuffle.compress": "false",
+    "spark.buffer.size": str(MIB),
     "spark.driver.maxResultSize": "0",
     "spark.reducer.maxSizeInFlight": "24m",
     "spark.python.worker.memory": "256m",
     # Each lost host can cost an attempt.
     "spark.stage.maxConsecutiveAttempts": "12",
-    # Only then does Spark notice that the host of a shuffle's input has gone.
+    # Spark retries a fetch from a lost host three times before it recomputes the data.
     "spark.shuffle.io.retryWait": "1s",
 }
 
@@ -46,8 +49,10 @@ def estimate_input_bytes() -> int:
 
 def choose_partition_count(input_bytes: int, cores: int) -> int:
     """Gives each core equally many partitions. The result does not depend on their number."""
-    # The size of a database's table is not known yet.
-    per_core = math.ceil(input_bytes / PARTITION_BYTES / cores) if input_bytes else 4
+    per_core = max(1, math.ceil(input_bytes / PARTITION_BYTES / cores))
+    # The size of a flow's main table is not known yet if it comes from a server.
+    if "COHORT_FLOW" in os.environ and f"{CHANNEL_PREFIX}SOURCE" not in os.environ:
+        per_core = max(per_core, PARTITIONS_PER_CORE_OF_UNKNOWN_SIZE)
     return min(per_core * cores, MAX_PARTITIONS)
 
 

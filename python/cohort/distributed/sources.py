@@ -66,7 +66,7 @@ def load_files(
             piece.unlink()
 
     parsed_rows = sum(it["rows"] for it in summaries)
-    query = query_for(csv_file) if parsed_rows else view.schema.empty_query("false", False)
+    query = query_for(csv_file) if parsed_rows else view.schema.empty_query()
     for key, item in store_rows(query, view, partition, summaries):
         # DuckDB silently drops a last row that is longer than its buffer.
         if isinstance(item, Summary) and item.rows < parsed_rows:
@@ -92,10 +92,15 @@ class ParquetView:
     pieces_by_partition: Sequence[Sequence[ParquetPiece]]
 
     def full_schema(self) -> Schema:
-        return Schema([*self.schema.columns, *(POSITION_COLUMNS if self.has_positions else ())])
+        if not self.has_positions:
+            return self.schema
+
+        # A user's column may have the name of a position column.
+        columns = [(f"p{index}", it) for index, (_, it) in enumerate(self.schema.columns)]
+        return Schema([*columns, *POSITION_COLUMNS])
 
     def query(self, partition: Partition) -> str:
-        queries = [self.full_schema().empty_query("false", False)]
+        queries = [self.full_schema().empty_query()]
         # Consecutive whole files share one scan, since a feature group has thousands.
         for rows, group in itertools.groupby(
             self.pieces_by_partition[partition.index], key=cut_key

@@ -2,7 +2,7 @@
 
 import os
 import tempfile
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Protocol
@@ -13,7 +13,7 @@ from ..monitor.partitions import PARTITION_MACRO
 from ..monitor.tables import literal
 from ..reading import Database
 from .channels import CHANNEL_PREFIX
-from .chunks import ReceivedFiles, Record, Summary, read_chunks
+from .chunks import LocalCopy, MissingCopy, ReceivedFiles, Record, Summary, read_chunks
 from .errors import encode_errors
 from .schema import Schema
 
@@ -75,15 +75,24 @@ class Task:
     # Statements that define types and variables.
     definitions: Sequence[str]
     output: Output
+    # None stands for all.
+    only_partitions: Collection[int] | None = None
 
     def __call__(self, index: int, records: Iterable[Record]) -> Iterator[Record]:
-        parent = os.environ["SPARK_LOCAL_DIRS"].split(",")[0]
+        if self.only_partitions is not None and index not in self.only_partitions:
+            return
+
         with (
             encode_errors(),
-            tempfile.TemporaryDirectory(dir=parent) as folder,
+            tempfile.TemporaryDirectory(dir=executor_folder()) as folder,
             open_task_database(Path(folder), index) as db,
         ):
             partition = Partition(index, db, ReceivedFiles(Path(folder), records))
+            db.files += partition.received.paths.values()
+            if not all(it.exists() for it in partition.received.paths.values()):
+                yield index, MissingCopy(index)
+                return
+
             for view in self.views:
                 db.all(f"CREATE VIEW {view.name} AS {view.query(partition)}")
             for statement in self.definitions:
@@ -91,6 +100,18 @@ class Task:
 
             db.lock(Path(it) for name, it in os.environ.items() if name.startswith(CHANNEL_PREFIX))
             yield from self.output(partition)
+
+
+def executor_folder() -> str:
+    return os.environ["SPARK_LOCAL_DIRS"].split(",")[0]
+
+
+def copy_to_disk(index: int, records: Iterable[Record]) -> Iterator[Record]:
+    """Replaces a stored partition's chunks by a file, of which a query reads only the columns that it needs."""
+    received = ReceivedFiles(Path(tempfile.mkdtemp(dir=executor_folder())), records)
+    yield from ((index, it) for it in received.summaries)
+    for (table, source), path in received.paths.items():
+        yield index, LocalCopy(table, source, str(path))
 
 
 def open_task_database(folder: Path, index: int) -> Database:

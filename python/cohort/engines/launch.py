@@ -27,6 +27,8 @@ MAX_LINE_BYTES = 1 << 16
 # The program's children may keep its pipes open after it has ended.
 OUTPUT_WAIT_SECONDS = 2
 EXIT_NOT_FOUND = 127
+# How long a node waits to learn whether the head's end was the cause of its own failure.
+HEAD_EXIT_SECONDS = 2
 
 
 def copy_output(source: IO[bytes], destination: IO[bytes], finder: FailureFinder) -> None:
@@ -105,22 +107,30 @@ def run_member(node: Node, engine: Engine, daemons: Daemons) -> NoReturn:
     """Runs until the worker stops this process."""
     head, invitation = connect_to_head(node)
     probe_writer = ProbeWriter(invitation["folders"])
-    engine.join(invitation["address"])
-    head.send(cpus=node.cpus, memory=node.memory)
+
+    def report_results() -> None:
+        for probe in probe_writer.write_probes(engine.poll()):
+            head.send(probe=str(probe))
 
     # Either the head announces the end, or it has gone.
     head_listener = threading.Thread(target=head.receive, daemon=True)
     head_listener.start()
 
-    is_running = True
-    while is_running:
-        head_listener.join(POLL_SECONDS)
-        is_running = head_listener.is_alive()
-        for probe in probe_writer.write_probes(engine.poll()):
-            head.send(probe=str(probe))
-        if is_running:
-            daemons.check()
+    try:
+        engine.join(invitation["address"])
+        head.send(cpus=node.cpus, memory=node.memory)
 
+        while head_listener.is_alive():
+            report_results()
+            daemons.check()
+            head_listener.join(POLL_SECONDS)
+    except EngineError:
+        # Without its head, the engine fails too. That must not count against the program.
+        head_listener.join(HEAD_EXIT_SECONDS)
+        if head_listener.is_alive():
+            raise
+
+    report_results()
     head.send(is_done=True)
     while True:
         signal.pause()

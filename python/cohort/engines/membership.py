@@ -19,7 +19,7 @@ import threading
 import time
 from typing import Any
 
-from .node import EngineError, Node, NodeResources, secret
+from .node import EngineError, Node, NodeResources, secret, serve_connections
 from .stray_files import find_stray_folder
 
 RETRY_SECONDS = 0.1
@@ -70,15 +70,10 @@ class Members:
 
         family = socket.AF_INET6 if ":" in node.head_ip else socket.AF_INET
         try:
-            self.listener = socket.create_server((node.head_ip, node.head_port), family=family)
+            listener = socket.create_server((node.head_ip, node.head_port), family=family)
         except OSError as error:
             raise EngineError(f"cannot listen on port {node.head_port}: {error}") from None
-        threading.Thread(target=self.accept_nodes, daemon=True).start()
-
-    def accept_nodes(self) -> None:
-        while True:
-            connection = Connection(self.listener.accept()[0])
-            threading.Thread(target=self.serve_node, args=[connection], daemon=True).start()
+        serve_connections(listener, lambda peer: self.serve_node(Connection(peer)))
 
     def serve_node(self, connection: Connection) -> None:
         with contextlib.closing(connection):

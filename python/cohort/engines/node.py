@@ -5,7 +5,9 @@ from __future__ import annotations
 import json
 import os
 import socket
-from collections.abc import Sequence
+import threading
+import time
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Protocol
@@ -93,6 +95,22 @@ class Engine(Protocol):
 
     def finish(self) -> None:
         """Cleans up after the program."""
+
+
+def serve_connections(listener: socket.socket, serve: Callable[[socket.socket], None]) -> None:
+    """Serves each connection on a thread of its own, until the process ends."""
+
+    def accept_forever() -> None:
+        while True:
+            try:
+                peer, _ = listener.accept()
+            except OSError:
+                # The process may have run out of descriptors for a moment.
+                time.sleep(0.1)
+            else:
+                threading.Thread(target=serve, args=[peer], daemon=True).start()
+
+    threading.Thread(target=accept_forever, daemon=True).start()
 
 
 def scratch_folder() -> Path:

@@ -12,7 +12,7 @@ import socket
 import threading
 from urllib.parse import urlsplit
 
-from .node import EngineError, Node
+from .node import EngineError, Node, serve_connections
 
 ENDPOINT_VARIABLE = "AWS_ENDPOINT_URL"
 # The head's port is reserved in the whole cluster, and the head does not listen on this address.
@@ -35,7 +35,7 @@ def configure(node: Node) -> None:
         listener = socket.create_server((SHARED_IP, node.head_port), reuse_port=True)
     except OSError as error:
         raise EngineError(f"cannot listen on {SHARED_IP}:{node.head_port}: {error}") from None
-    threading.Thread(target=accept_clients, args=[listener, tunnel_url], daemon=True).start()
+    serve_connections(listener, lambda client: forward(client, tunnel_url))
 
     region = os.environ.get("AWS_REGION") or os.environ.get("AWS_DEFAULT_REGION") or "us-east-1"
     os.environ["AWS_REGION"] = region
@@ -45,12 +45,6 @@ def configure(node: Node) -> None:
     direct_hosts = os.environ.get("no_proxy") or os.environ.get("NO_PROXY")
     if direct_hosts != "*":
         os.environ["no_proxy"] = ",".join(filter(None, [direct_hosts, SHARED_IP, node.ip]))
-
-
-def accept_clients(listener: socket.socket, tunnel_url: str) -> None:
-    while True:
-        client, _ = listener.accept()
-        threading.Thread(target=forward, args=[client, tunnel_url], daemon=True).start()
 
 
 def forward(client: socket.socket, tunnel_url: str) -> None:

@@ -45,13 +45,19 @@ class ColumnStatistics:
 
     def mean_of(self, terms: Mapping[str, str]) -> dict[str, Fraction]:
         """Averages one scaled term for each column."""
-        totals = self.reduce(
-            {
-                name: [(f"sum(({it})::BIGINT)", "sum"), (f"count({self.values[name]})", "sum")]
-                for name, it in terms.items()
-            }
-        )
-        return {name: Fraction(total, count) for name, (total, count) in totals.items()}
+        unit = 1 << FIXED_POINT_BITS
+
+        def aggregates(name: str, term: str) -> list[tuple[str, str]]:
+            # The fraction keeps small values that stand next to huge ones.
+            whole = f"sum(trunc({term})::BIGINT)"
+            fraction = f"sum((({term} - trunc({term})) * {unit})::BIGINT)"
+            return [(whole, "sum"), (fraction, "sum"), (f"count({self.values[name]})", "sum")]
+
+        totals = self.reduce({name: aggregates(name, it) for name, it in terms.items()})
+        return {
+            name: Fraction(whole * unit + fraction, count * unit)
+            for name, (whole, fraction, count) in totals.items()
+        }
 
     @cached_property
     def ranges(self) -> dict[str, tuple[float, float]]:

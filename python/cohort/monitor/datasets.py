@@ -28,7 +28,7 @@ from . import payloads
 from .api import ApiError, SageMakerClient
 from .job import Job, Json
 from .payloads import Row
-from .tables import Cell, Table, literal
+from .tables import Cell, Table, literal, parquet_scan
 
 TIME_TYPES = ("date", "timestamp")
 # The name prefix for an added column that holds a text column's clean cells. The NUL prevents collisions with real
@@ -201,22 +201,22 @@ def table_from_parquet(
     job: Job, files: Sequence[tuple[Path, Mapping[str, Cell]]], names: Sequence[str]
 ) -> Table:
     """Builds a table over Parquet files that need no conversion, adding their partition values."""
-    parts = []
-    for partition_values, group in itertools.groupby(files, lambda it: it[1]):
-        scan = job.database.scan_parquet([it for it, _ in group])
-        file_columns = [column[0] for column in job.database.all(f"DESCRIBE FROM {scan}")]
-        sources = {name: f"p{index}" for index, name in enumerate(file_columns)}
-        sources |= {
-            name: "NULL" if it is None else literal(it) for name, it in partition_values.items()
-        }
-        select_list = ", ".join(
-            f"{sources.get(name, 'NULL')} AS c{index}" for index, name in enumerate(names)
-        )
-        parts.append(
-            f"SELECT {select_list} FROM {scan} t({', '.join(f'p{index}' for index in range(len(file_columns)))})"
-        )
+    paths = [path for path, _ in files]
+    file_columns = [it[0] for it in job.database.all(f"DESCRIBE FROM {parquet_scan(paths)}")]
+    aliases = {name: f"p{index}" for index, name in enumerate(file_columns)}
 
-    source = f"({' UNION ALL '.join(parts)})"
+    def value_sql(name: str) -> str:
+        stored_value = aliases.get(name, "NULL")
+        if not any(name in partition_values for _, partition_values in files):
+            return stored_value
+
+        folder_values = (partition_values.get(name) for _, partition_values in files)
+        values = ", ".join("NULL" if it is None else literal(it) for it in folder_values)
+        return f"coalesce(([{values}]::VARCHAR[])[file_index::BIGINT + 1], {stored_value}::VARCHAR)"
+
+    select_list = ", ".join(f"{value_sql(name)} AS c{index}" for index, name in enumerate(names))
+    scan = job.database.scan_parquet(paths, has_positions=True)
+    source = f"(SELECT {select_list} FROM {scan} t({', '.join(aliases.values())}))"
     rows = job.database.count(source)
     return Table(source, {name: f"c{index}" for index, name in enumerate(names)}, rows)
 

@@ -11,10 +11,10 @@ from cohort.distributed.session import SETTINGS
 
 
 @pytest.fixture(scope="session")
-def spark():
+def spark(tmp_path_factory):
     os.environ.update(PYSPARK_PYTHON=sys.executable, SPARK_LOCAL_IP="127.0.0.1")
     # The executors inherit this variable once, so all tests put their input below it.
-    os.environ["CLUSTER_DATA_TESTS"] = "/"
+    os.environ["CLUSTER_DATA_TESTS"] = str(tmp_path_factory.getbasetemp())
 
     settings = {**SETTINGS, "spark.master": "local[2]", "spark.ui.enabled": "false"}
     settings["spark.log.level"] = "OFF"
@@ -25,8 +25,6 @@ def spark():
 @pytest.fixture
 def partition(spark, monkeypatch):
     """Returns a function that makes a module's later runs use this many partitions."""
-    monkeypatch.setenv("CLUSTER_DATA_TESTS", "/")
-    monkeypatch.setattr("cohort.distributed.session.CHANNEL_PREFIX", "NONE")
 
     def partition(module, count, input_bytes=0):
         def open_database(folder):

@@ -64,7 +64,7 @@ def test_a_baseline_has_the_same_statistics(
     duckdb.sql(
         "COPY (SELECT hash(range) % 100000 / 7 AS x, nullif('t' || hash(range, 1) % 9, 't0') AS town, "
         "if(range % 99 = 0, 'unknown', (range / 4)::VARCHAR) AS amount "
-        f"FROM range(9000)) TO '{source}'"
+        f"FROM range(9000)) TO '{source}'{' (PARTITION_BY town)' if file_format == 'parquet' else ''}"
     )
 
     def baseline(name):

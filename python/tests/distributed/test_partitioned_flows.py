@@ -9,6 +9,7 @@ import sqlite3
 import duckdb
 import pytest
 
+from cohort.distributed.database import PartitionedDatabase
 from cohort.files import InputError
 from cohort.flows import __main__ as flows
 from cohort.flows import joins
@@ -155,6 +156,29 @@ def test_an_error_in_the_last_partition_reads_the_same(tmp_path, compare, last_l
     source = tmp_path / "source.csv"
     source.write_text("id,v\n" + "1,2\n" * 3000 + last_line + "\n")
     assert message in compare({"source": {}, "steps": [step]}, {"source": source})
+
+
+def test_a_task_without_its_local_copy_gets_the_partition_from_spark(tmp_path, spark):
+    with PartitionedDatabase(tmp_path, 256, spark, 3, 1 << 27) as db:
+        rows, _ = db.keep(f"FROM {db.spread('FROM range(900)')[0]} t(n, old_place)")
+        [copies] = db.scheduler.local_copies.values()
+        os.remove(copies.collect()[-1][1].path)
+
+        for is_large in (False, True):
+            numbers = db.all(f"SELECT n FROM {db.gather(f'FROM {rows}', is_large)}")
+            assert numbers == [(it,) for it in range(900)]
+        with pytest.raises(duckdb.Error, match="a partitioned table was read on the driver"):
+            db.all(f"SELECT count(*) FROM {rows} WHERE n > 5")
+
+
+def test_an_export_may_have_columns_named_like_row_numbers(tmp_path, compare, monkeypatch):
+    source = tmp_path / "source.parquet"
+    duckdb.sql(
+        f"COPY (SELECT 7 AS rowid, 'x' AS place, range / 2 AS b FROM range(9)) TO '{source}'"
+    )
+    # Like the export of a Delta table, the file is then in no channel.
+    monkeypatch.delenv("CLUSTER_DATA_TESTS")
+    assert compare({"source": {}}, {"source": source})["data.csv"].endswith("7,x,4.0\n")
 
 
 def test_a_key_that_is_too_large_is_named(tmp_path, partition):

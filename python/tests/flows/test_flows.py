@@ -96,6 +96,15 @@ def test_numbers_are_written_with_their_shortest_digits(flows):
     assert flows.run(source)["data"][1:] == [[repr(it)] for it in numbers]
 
 
+@pytest.mark.parametrize(
+    "values", [[1e20, -1e20, 1.0, 2.0], [0.1] * 7, [1e308, 1.7e308, -1e307], [3e-320, 5e-324]]
+)
+def test_a_mean_is_exact_at_any_magnitude(flows, values):
+    source = table("n,k", [*([f"{it:.17e}", 1] for it in values), ["", 1]])
+    filled = flows.run(source, step("fill", columns=["n"], method="mean"))["data"][-1][0]
+    assert float(filled) == statistics.mean(values)
+
+
 # Each case is a step and its expected columns, with a column's values separated by `|`.
 CASES = [
     (step("filter", column="n", keep="!=", value=2), {"n": "1||9"}),

@@ -161,7 +161,12 @@ fn check_gang(Workload { id, spec, status, .. }: &Workload<WorkloadSpec>) {
         WorkloadSpec::Replicas(_) => return,
     };
 
-    if status.phase.is_active() {
+    // An engine keeps its head, but its other nodes come and go.
+    let has_engine = matches!(spec, WorkloadSpec::Command(command) if command.engine.is_some());
+    if status.phase.is_active() && has_engine {
+        assert_eq!(status.gang[0].rank.0, 0, "the head is gone: `{id}` {status:?}");
+        assert!(status.gang.len() as u32 <= requested_ranks.max(), "too many nodes: `{id}`");
+    } else if status.phase.is_active() {
         let ranks: Vec<u32> = status.gang.iter().map(|placement| placement.rank.0).collect();
         // After a regroup, a gang may be below its minimum size, because the surviving ranks
         // reconnect to save their state.
