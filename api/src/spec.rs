@@ -3,6 +3,7 @@
 pub mod address;
 pub mod command;
 pub mod data_engine;
+mod data_engine_command;
 pub mod engine;
 pub mod explainer;
 pub mod image;

@@ -38,11 +38,13 @@ REMOVED_VARIABLE_PREFIXES = (
 )
 
 
-def isolate_network(arguments: list[str]) -> None:
+def isolate_network(arguments: list[str], is_rootless: bool = True) -> None:
     """Re-executes this script with `arguments` in a new network namespace. Returns only in that new process."""
     if ISOLATED_MARKER not in os.environ:
         os.environ[ISOLATED_MARKER] = "1"
-        unshare = ["unshare", "--map-root-user", "--net"]
+        # Only the real root can run a worker with strict roles.
+        user_namespace = ["--map-root-user"] if is_rootless else []
+        unshare = ["unshare", *user_namespace, "--net"]
         os.execvp(unshare[0], [*unshare, sys.executable, "-B", sys.argv[0], *arguments])
 
     interfaces = [name for _, name in socket.if_nameindex()]

@@ -267,7 +267,7 @@ def start_by_hand(engine: str, folder: Path) -> None:
     """Starts a head and a second node with one core each, and runs the tiny program."""
     [port] = free_ports(1)
     environment = {**os.environ, "SPARK_LOCAL_IP": "127.0.0.1", "RAY_ADDRESS": f"127.0.0.1:{port}"}
-    daemons = []
+    daemons: list[subprocess.Popen[bytes]] = []
 
     def start(ready_text: str, *command: str) -> None:
         log = folder / f"daemon{len(daemons)}.txt"
@@ -326,11 +326,11 @@ def measure_start(program: str, folder: Path, options: argparse.Namespace) -> No
     with cluster.up("--workers=2"):
         for engine, script in TINY_PROGRAMS.items():
             arguments = ["run", "--engine", engine, "--ranks=2", "--cpus=1", "python", "-c", script]
-            runs = {
+            runs: dict[str, Callable[[], object]] = {
                 "Cohort": partial(cluster.run, *arguments),
                 "by hand": partial(start_by_hand, engine, folder),
             }
-            seconds = time_in_turns(dict(runs), options.rounds)
+            seconds = time_in_turns(runs, options.rounds)
             print_spread(
                 f"{engine}: added seconds", [a - b for a, b in zip(*seconds.values(), strict=True)]
             )

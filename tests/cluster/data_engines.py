@@ -69,10 +69,25 @@ def write_code(**scripts):
     return code
 
 
-def start_offline(hosts):
-    isolate_network(sys.argv[1:])
+def go_offline():
+    isolate_network(sys.argv[1:], is_rootless=False)
     os.environ["COHORT_OFFLINE"] = "1"
-    return SeparateHosts(program, folder, hosts)
+
+
+def turn_on_strict_roles(cluster):
+    cluster.run("user", "add", "--administrator", "ada")
+    cluster.run("roles", "on", "--strict")
+
+
+def share_python():
+    """Lets the projects' users run a Python under /root. Only this mount namespace sees the change."""
+    needed = [Path(sys.base_prefix), Path(sys.prefix), Path(program).parent, folder]
+    subfolders = {it: os.open(it, os.O_PATH) for it in needed if it.is_relative_to("/root")}
+    subprocess.run(["mount", "-t", "tmpfs", "-o", "mode=755", "none", "/root"], check=True)
+    for path, descriptor in subfolders.items():
+        path.mkdir(parents=True, exist_ok=True)
+        bind = ["mount", "--no-canonicalize", "--rbind", f"/proc/self/fd/{descriptor}", path]
+        subprocess.run(bind, check=True, pass_fds=[descriptor])
 
 
 def run_on(cluster, engine, *arguments):
@@ -128,7 +143,8 @@ def survive_a_lost_host(cluster, engine, check_ui):
 
 
 def spark():
-    with start_offline(hosts=3) as cluster:
+    go_offline()
+    with SeparateHosts(program, folder, 3) as cluster:
         attempts = count_outbound_attempts()
         code = write_code(job=PAUSE + SPARK_SQL)
         shutil.copy(SPARK_EXAMPLES / "wordcount.py", code)
@@ -149,7 +165,8 @@ def spark():
 
 
 def ray_engine():
-    with start_offline(hosts=3) as cluster:
+    go_offline()
+    with SeparateHosts(program, folder, 3) as cluster:
         attempts = count_outbound_attempts()
         code = write_code(job=PAUSE + RAY_DATA)
         shutil.copy(RAY_EXAMPLES / "tune_basic_example.py", code)
@@ -244,10 +261,11 @@ def listening_ports():
 def outsiders():
     """The intruder is a command of another project, on the same hosts."""
     code = write_code(victim=PAUSE + VICTIM, intruder=INTRUDER)
-    with start_offline(hosts=3) as cluster:
-        cluster.run("user", "add", "--administrator", "ada")
+    go_offline()
+    share_python()
+    with SeparateHosts(program, folder, 3) as cluster:
         cluster.run("project", "add", "other")
-        cluster.run("roles", "on", "--strict")
+        turn_on_strict_roles(cluster)
         cluster_ports = listening_ports()
 
         for engine in ("spark", "ray"):
@@ -320,15 +338,27 @@ def partitioned_join():
         f"COPY (SELECT range % 60 AS id, 1.7e9::BIGINT + range AS at FROM range(3000)) TO '{folder}/labels.csv'"
     )
 
+    share_python()
     with SeparateHosts(program, folder, 2) as cluster:
-        cluster.run("user", "add", "--administrator", "ada")
-        cluster.run("roles", "on", "--strict")
-        cluster.run("features", "create", "g", "--from=events.csv", "--id=id", "--time=at")
-        for ranks in ("1", "2"):
-            options = ["--features=g", "--time=at", "--ranks", ranks, "--output", f"{ranks}.csv"]
-            cluster.run("features", "join", "labels.csv", *options)
-        assert (folder / "2.csv").read_text() == (folder / "1.csv").read_text()
-        assert "\n7,1700000067,57\n" in (folder / "2.csv").read_text()
+        turn_on_strict_roles(cluster)
+        cluster.env["COHORT_KEY"] = cluster.run("key", "create", "--user=ada").strip()
+        s3 = s3_client(cluster)
+        for name in ("events.csv", "labels.csv"):
+            s3.upload_file(folder / name, "cohort", f"projects/default/{name}")
+
+        prefix = "s3://cohort/projects/default"
+        source = f"--from={prefix}/events.csv"
+        cluster.run("features", "create", "g", source, "--id=id", "--time=at")
+        results = []
+        for ranks in (1, 2):
+            options = ["--features=g", "--time=at", f"--ranks={ranks}"]
+            output = f"--output={prefix}/{ranks}.csv"
+            cluster.run("features", "join", f"{prefix}/labels.csv", *options, output)
+            response = s3.get_object(Bucket="cohort", Key=f"projects/default/{ranks}.csv")
+            results.append(response["Body"].read().decode())
+
+        assert results[0] == results[1]
+        assert "\n7,1700000067,57\n" in results[1]
 
 
 globals()[sys.argv[3]]()

@@ -38,7 +38,7 @@ pub use hosts::{CertsArgs, CoordinatorArgs, EnvArgs, InviteArgs, JoinArgs, Worke
 pub use install::{CompletionsArgs, ExampleArgs, ManualArgs};
 pub use launch::{LaunchArgs, LaunchTarget};
 pub use plan::PlanArgs;
-pub use queue::{QueueFlags, QuotaFlags, parse_label};
+pub use queue::{QueueFlags, QuotaFlags, parse_count, parse_label};
 pub use replay::{ChaosReplayArgs, ChaosSampleArgs, RecoveryTimeFlags, ReplayMode};
 pub use resources::ResourceFlags;
 pub use run::RunArgs;

@@ -115,7 +115,8 @@ class Scheduler:
         stripe_count = 1 + partition_bytes // STRIPE_BYTES
         stripes = records.map(partial(assign_stripe, stripe_count))
         stripes = stripes.partitionBy(self.partition_count * stripe_count, same_number)
-        return iter(stripes.toLocalIterator(prefetchPartitions=True))
+        fetched: Iterator[Record] = stripes.toLocalIterator(prefetchPartitions=True)
+        return fetched
 
     def send(self, table: str, files: Iterable[Path]) -> Dataset:
         """Makes each of the driver's files one partition, and deletes it."""

@@ -54,7 +54,7 @@ def load_files(
     """Stores the result of a query over the partition's normalized rows."""
     csv_file = partition.db.new_file("csv")
     csv_file.touch()
-    summaries = []
+    summaries = list[Json]()
     for task in (it for it in tasks if it["partition"] == partition.index):
         # The first piece, which is often the only one, needs no copy.
         piece = partition.db.new_file("csv") if summaries else csv_file

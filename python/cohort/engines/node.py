@@ -67,7 +67,7 @@ class Node:
         if self.memory < minimum_mib * MIB:
             raise EngineError(
                 f"each node has {self.memory // MIB:,} MiB of memory, but {engine_name} needs "
-                f"{minimum_mib:,} MiB: raise --memory, or use fewer ranks per host"
+                f"{minimum_mib:,} MiB: raise --memory. Without --memory, use fewer ranks per host"
             )
 
 

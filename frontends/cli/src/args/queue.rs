@@ -22,7 +22,7 @@ pub struct QuotaFlags {
     borrow: Option<bool>,
     /// The project's share of unguaranteed resources, relative to other projects [default:
     /// unchanged; initially 1].
-    #[arg(long, value_name = "N", value_parser = parse_weight)]
+    #[arg(long, value_name = "N", value_parser = parse_count)]
     weight: Option<NonZeroU32>,
     /// The highest priority that the project's jobs may have [default: unchanged; initially none].
     #[arg(long, value_name = "N|none", allow_negative_numbers = true)]
@@ -98,7 +98,8 @@ impl QueueFlags {
     }
 }
 
-fn parse_weight(text: &str) -> Result<NonZeroU32, &'static str> {
+/// Parses a positive whole number.
+pub fn parse_count(text: &str) -> Result<NonZeroU32, &'static str> {
     text.parse().map_err(|_| "expected a whole number from 1")
 }
 

@@ -19,7 +19,7 @@ use super::monitor::analysis::check_path_exists;
 use super::run::{self, SubmittedCommand};
 use super::table;
 use super::transform::absolute_uri;
-use crate::args::{GlobalArgs, SubmitArgs};
+use crate::args::{GlobalArgs, SubmitArgs, parse_count};
 use crate::context::{ClusterAccess, load_config};
 use crate::embedded::{EmbeddedCluster, EmbeddedOptions};
 use crate::error::{CliError, ErrorContext, Result};
@@ -64,7 +64,7 @@ pub struct FlowRunArgs {
     #[arg(long)]
     memory: Option<ByteSize>,
     /// Split the tables among N processes, on different hosts if possible. More than one needs Java [default: 1].
-    #[arg(long, value_name = "N")]
+    #[arg(long, value_name = "N", value_parser = parse_count)]
     ranks: Option<NonZeroU32>,
     /// The experiment that the run belongs to. A new experiment is created automatically.
     #[arg(long, value_name = "NAME")]

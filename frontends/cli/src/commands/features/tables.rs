@@ -20,7 +20,7 @@ use serde_json::{Map, Value, json};
 
 use super::format_value;
 use super::offline::{self, TaskOutput};
-use crate::args::GlobalArgs;
+use crate::args::{GlobalArgs, parse_count};
 use crate::commands::export::check_output_folder;
 use crate::commands::transform::absolute_uri;
 use crate::context::connect;
@@ -86,7 +86,7 @@ pub struct JoinFeaturesArgs {
     #[arg(long, value_name = "TIME")]
     max_age: Option<TimeSpan>,
     /// Split the join among N processes, on different hosts if possible. More than one needs Java.
-    #[arg(long, value_name = "N", default_value = "1")]
+    #[arg(long, value_name = "N", default_value = "1", value_parser = parse_count)]
     ranks: NonZeroU32,
     /// Memory for each process, such as 2GiB [default: about 1.5GB; with --ranks, the host's].
     #[arg(long)]
@@ -274,7 +274,8 @@ async fn run_to_file(
 
     offline_task.task["file"] = name.into();
     let task_output = if is_object_uri(uri) {
-        offline_task.output = Some(folder.to_owned());
+        // Without the slash, a project's own folder would also match the keys of other projects.
+        offline_task.output = Some(format!("{folder}/"));
         offline::run_task(global, offline_task, &std::env::temp_dir()).await?
     } else {
         check_output_folder(Path::new(uri))?;
