@@ -5,16 +5,18 @@ Usage: benches/speed/partitions.py CLUSTER size|speed|start [--gigabytes N] [--r
 
 - `size` runs a flow and a join on one host and on three, with 2 GiB each. It kills an executor, compares the
   results, and counts the bytes that each host reads.
-- `speed` compares a flow on two ranks with the same steps in PySpark, on the same cores.
+- `speed` compares a flow on two ranks with the same steps in PySpark, on the same cores: on the same two nodes, and
+  in Spark's local mode, which needs only one process.
 - `start` compares a tiny program under `cluster run --engine` with the same engine started by hand.
 
-Needs root, Java, disk space of six times the table, and a Python with the requirements of python/cohort/flows,
+Needs root, Java, disk space of eight times the table, and a Python with the requirements of python/cohort/flows,
 python/cohort/engines/spark and python/cohort/engines/ray.
 """
 
 import argparse
 import hashlib
 import os
+import secrets
 import shutil
 import statistics
 import subprocess
@@ -57,11 +59,11 @@ steps = [
 PYSPARK_FLOW = """
 import os
 from pyspark.sql import SparkSession, functions as F
-spark = (SparkSession.builder.master(f"local[{len(os.sched_getaffinity(0))}]").config("spark.driver.memory", "4g")
-    .config("spark.ui.enabled", "false").config("spark.ui.showConsoleProgress", "false").getOrCreate())
+spark = SparkSession.builder.config("spark.ui.enabled", "false").config("spark.ui.showConsoleProgress", "false").getOrCreate()
+folder = os.environ["FOLDER"]
 schema = "customer long, at long, price double, quantity long, weight double, town string, channel string, returned long, code string"
-towns = spark.read.csv("towns.csv", header=True, schema="town string, population long")
-rows = spark.read.csv("sales.csv", header=True, schema=schema).filter("quantity > 0").join(F.broadcast(towns), "town", "left")
+towns = spark.read.csv(f"{folder}/towns.csv", header=True, schema="town string, population long")
+rows = spark.read.csv(f"{folder}/sales.csv", header=True, schema=schema).filter("quantity > 0").join(F.broadcast(towns), "town", "left")
 rows = rows.withColumn("part", F.when(F.rand(0) < 0.8, "train").otherwise("test"))
 if os.environ["CACHE"] == "yes":
     rows = rows.cache()
@@ -74,7 +76,7 @@ rows = rows.withColumns({it: (F.col(it) - moments[2 * i]) / moments[2 * i + 1] f
 codes = spark.createDataFrame([(it, i) for i, it in enumerate(sorted(town_names))], "town string, town_code long")
 rows = rows.join(F.broadcast(codes), "town", "left").drop("town")
 rows = rows.withColumns({f"channel_{it}": (F.col("channel") == it).cast("long") for it in sorted(channels)})
-rows.drop("channel").write.mode("overwrite").partitionBy("part").csv("peer", header=True)
+rows.drop("channel").write.mode("overwrite").partitionBy("part").csv(f"{folder}/peer", header=True)
 """
 TINY_PROGRAMS = {
     "spark": "import pyspark; pyspark.SparkContext().range(2, numSlices=2).count()",
@@ -238,29 +240,36 @@ def measure_speed(program: str, folder: Path, options: argparse.Namespace) -> No
         cluster.run("flow", "run", "flow.toml", "--ranks=2", *data)
         cluster.run("delete", "flow")
 
-    def run_peer(cache: str) -> None:
-        environment = {**os.environ, "CACHE": cache, "SPARK_LOCAL_IP": "127.0.0.1"}
-        subprocess.run(
-            [sys.executable, "-c", PYSPARK_FLOW],
-            cwd=folder,
-            env=environment,
-            check=True,
-            capture_output=True,
-        )
+    def run_local_peer(cache: str) -> None:
+        environment = {**os.environ, "CACHE": cache, "FOLDER": str(folder)}
+        environment["SPARK_LOCAL_IP"] = "127.0.0.1"
+        environment["PYSPARK_SUBMIT_ARGS"] = "--master local[*] --driver-memory 4g pyspark-shell"
+        command = [sys.executable, "-c", PYSPARK_FLOW]
+        subprocess.run(command, env=environment, check=True, capture_output=True)
         shutil.rmtree(folder / "peer")
+
+    def run_distributed_peer(cache: str) -> None:
+        options = ["--engine=spark", "--ranks=2", f"--env=CACHE={cache}", f"--env=FOLDER={folder}"]
+        cluster.run("run", *options, "python", "-c", PYSPARK_FLOW, cwd=folder / "code")
+        shutil.rmtree(folder / "peer")
+
+    (folder / "code").mkdir()
+    peers = {"PySpark on two nodes": run_distributed_peer, "local PySpark": run_local_peer}
+    runs: dict[str, Callable[[], object]] = {"Cohort": run_flow}
+    for name, run_peer in peers.items():
+        runs |= {f"{name}, cache {it}": partial(run_peer, it) for it in ("yes", "no")}
 
     with cluster.up("--workers=2"):
         # The first run installs the packages.
         duckdb.sql(f"COPY (FROM '{folder}/sales.csv' LIMIT 9999) TO '{folder}/small.csv'")
         run_flow("--data=source=small.csv")
-        peers = {f"PySpark, cache {it}": partial(run_peer, it) for it in ("yes", "no")}
-        seconds = time_in_turns({"Cohort": run_flow, **peers}, options.rounds)
+        seconds = time_in_turns(runs, options.rounds)
 
-    fastest_peer = min(peers, key=lambda it: statistics.median(seconds[it]))
-    ratios = [
-        peer / own for peer, own in zip(seconds[fastest_peer], seconds["Cohort"], strict=True)
-    ]
-    print_spread(f"speed against {fastest_peer}", ratios)
+    for name in peers:
+        settings = [it for it in runs if it.startswith(name)]
+        fastest = min(settings, key=lambda it: statistics.median(seconds[it]))
+        pairs = zip(seconds[fastest], seconds["Cohort"], strict=True)
+        print_spread(f"speed against {fastest}", [peer / own for peer, own in pairs])
 
 
 def start_by_hand(engine: str, folder: Path) -> None:
@@ -301,7 +310,7 @@ def start_by_hand(engine: str, folder: Path) -> None:
         waits = "--conf spark.cores.max=2 --conf spark.scheduler.minRegisteredResourcesRatio=1"
         environment["PYSPARK_SUBMIT_ARGS"] = f"--master {master} {waits} pyspark-shell"
     else:
-        environment["PYTHONUNBUFFERED"] = "1"
+        environment.update(PYTHONUNBUFFERED="1", RAY_AUTH_TOKEN=secrets.token_hex())
         node = ["ray", "start", "--block", "--num-cpus=1", "--disable-usage-stats"]
         start("runtime started", *node, "--head", f"--port={port}")
         start(

@@ -52,7 +52,17 @@ class Scheduler:
         self.local_copies = dict[int, Dataset]()
         # The input of tasks that read files. Spark runs them where it keeps this, so a host reads the same part of
         # the files each time, and finds it in its cache.
-        self.file_readers: Dataset = self.shuffle(context.parallelize([], 1))
+        self.file_readers: Dataset = self.place_consecutively()
+        self.has_read_files = False
+
+    def place_consecutively(self) -> Dataset:
+        """Returns an empty dataset, of which each core's executor keeps consecutive partitions.
+
+        A host fetches a file ahead of its reader. That is wasted if another host has the next partition.
+        """
+        empty = self.shuffle(self.context.parallelize([], 1)).persist(StorageLevel.DISK_ONLY)
+        empty.coalesce(self.context.defaultParallelism).count()
+        return empty
 
     def apply(self, task: Task, inputs: Sequence[Dataset], is_shuffled: bool = False) -> Dataset:
         """Describes the task's output. Nothing runs yet."""
@@ -72,8 +82,9 @@ class Scheduler:
 
     def remember_hosts(self, records: Dataset) -> None:
         """Makes later tasks that read files run where this small dataset is first computed."""
-        if not self.file_readers.is_cached:
+        if not self.has_read_files:
             self.file_readers = records.persist(StorageLevel.DISK_ONLY)
+            self.has_read_files = True
 
     def store(self, records: Dataset) -> list[Summary]:
         """Computes a dataset and keeps it on the executors' disks."""

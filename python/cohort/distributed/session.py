@@ -2,6 +2,7 @@
 
 import math
 import os
+import sys
 import threading
 import time
 from pathlib import Path
@@ -69,7 +70,10 @@ def report_progress(context: SparkContext) -> None:
             return
 
         for info in filter(None, infos):
-            print(f"  {info.numCompletedTasks} of {info.numTasks} partitions are done", flush=True)
+            # Commands that show no log still show the lines that begin like this.
+            step = f"cluster: waiting for stage {info.stageId}"
+            progress = f"{info.numCompletedTasks} of {info.numTasks} partitions are done"
+            print(f"{step}: {progress}", file=sys.stderr)
         previous_stages = stages
 
 

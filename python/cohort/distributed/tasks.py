@@ -1,5 +1,7 @@
 """What runs on an executor: one query in one partition, in a DuckDB of its own."""
 
+import functools
+import gc
 import os
 import tempfile
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
@@ -82,6 +84,7 @@ class Task:
         if self.only_partitions is not None and index not in self.only_partitions:
             return
 
+        freeze_modules()
         with (
             encode_errors(),
             tempfile.TemporaryDirectory(dir=executor_folder()) as folder,
@@ -100,6 +103,12 @@ class Task:
 
             db.lock(Path(it) for name, it in os.environ.items() if name.startswith(CHANNEL_PREFIX))
             yield from self.output(partition)
+
+
+@functools.cache
+def freeze_modules() -> None:
+    """PySpark collects garbage after every task, and would visit all objects of the imported modules each time."""
+    gc.freeze()
 
 
 def executor_folder() -> str:

@@ -40,7 +40,10 @@ const EXCEPTIONS: [(&str, &str); 6] = [
     ("PipelineDefinition.outputs CacheLookup.outputs", "it is checked with each step"),
     ("CardExport.folder", "it is checked when the file is written, and never opened again"),
     ("ProjectSpec.folders", "only administrators set it"),
-    ("CallbackResponse.outputs ProcessingPaths.outputs", "it is no address of the cluster"),
+    (
+        "CallbackResponse.outputs ProcessingPaths.outputs EngineNode.folder",
+        "it is no address of the cluster",
+    ),
 ];
 
 fn source_files(folder: &Path) -> Vec<PathBuf> {

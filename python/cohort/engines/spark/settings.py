@@ -22,6 +22,12 @@ JAVA_OVERHEAD_MIB = 1024
 DRIVER_FRACTION = 0.2
 EXECUTOR_FRACTION = 0.55
 SMALL_HEAP_OPTIONS = "-XX:+UseSerialGC -Xmn64m -XX:ReservedCodeCacheSize=96m"
+# Java's optimizing compiler takes many seconds per process to speed up code that built-in modules hardly run. With these
+# thresholds, it compiles only the hottest code, such as encryption.
+LATE_COMPILATION_OPTIONS = (
+    "-XX:CompileThresholdScaling=4 -XX:Tier4InvocationThreshold=125000 -XX:Tier4MinInvocationThreshold=15000 "
+    "-XX:Tier4CompileThreshold=375000 -XX:Tier4BackEdgeThreshold=1000000"
+)
 
 LOG_SETTINGS = """
 rootLogger.level = ${env:COHORT_SPARK_LOG_LEVEL:-warn}
@@ -102,6 +108,8 @@ def application_settings(
     driver_mib, _ = heap_sizes_mib(node, node.memory)
     _, executor_mib = heap_sizes_mib(node, min(it.memory for it in nodes))
     java_options = SMALL_HEAP_OPTIONS if executor_mib < 2 * MIN_HEAP_MIB else ""
+    if node.is_built_in:
+        java_options += f" {LATE_COMPILATION_OPTIONS}"
     cores = sum(it.cpus for it in nodes)
 
     settings = {
