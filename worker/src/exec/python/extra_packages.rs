@@ -2,7 +2,7 @@
 //! may be the user's, so the missing packages go into a separate folder and no installed version
 //! changes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -11,9 +11,10 @@ use api::provenance::PackageVersions;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-use super::indexes::add_source_hint;
+use super::indexes::{add_source_hint, package_folder};
 use super::installed::packages_for_program;
 use super::integrity::install_and_verify;
+use super::list::file_url;
 use super::uv::Uv;
 use crate::exec::cache::EntryRecipe;
 use crate::exec::start::find_program;
@@ -115,6 +116,35 @@ fn missing_requirements<'a>(list: &'a str, installed_packages: &PackageVersions)
         .collect()
 }
 
+/// Replaces each pin that `wheel_dir` cannot satisfy by an empty project in `placeholder_dir`.
+///
+/// An offline folder rarely has the very versions that are installed. With the placeholders, uv
+/// still checks that the added packages accept those versions.
+fn replace_unavailable_pins(
+    pins: &mut [String],
+    wheel_dir: &Path,
+    placeholder_dir: &Path,
+) -> io::Result<()> {
+    let normalize = |text: &str| text.to_lowercase().replace(['_', '.'], "-");
+    let entries = fs::read_dir(wheel_dir).into_iter().flatten().flatten();
+    let available_pins = BTreeSet::from_iter(entries.filter_map(|entry| {
+        let file_name = entry.file_name().into_string().ok()?;
+        let mut fields = file_name.split('-');
+        Some(format!("{}=={}", normalize(fields.next()?), fields.next()?))
+    }));
+
+    for pin in pins.iter_mut().filter(|pin| !available_pins.contains(*pin)) {
+        let Some((name, version)) = pin.split_once("==") else { continue };
+        let project_dir = placeholder_dir.join(name);
+        let metadata = format!("[project]\nname = {name:?}\nversion = {version:?}\n");
+
+        fs::create_dir_all(&project_dir)?;
+        fs::write(project_dir.join("pyproject.toml"), metadata)?;
+        *pin = format!("{name} @ {}", file_url(&project_dir));
+    }
+    Ok(())
+}
+
 fn install(
     uv: &Uv,
     python: &Path,
@@ -132,6 +162,9 @@ fn install(
     // Comparing with an empty set yields pins for all installed packages.
     let mut versions = super::installed::missing_pins(installed_packages, &PackageVersions::new());
     versions.retain(|line| !line.contains('+'));
+    if let Some(wheel_dir) = package_folder() {
+        replace_unavailable_pins(&mut versions, &wheel_dir, &folder.join("installed"))?;
+    }
     fs::write(&constraints_file, versions.join("\n"))?;
 
     let mut resolve = uv.command(&["pip", "compile", "--quiet", "--no-header", "--no-annotate"]);
@@ -170,5 +203,24 @@ mod tests {
         let installed_packages =
             ["numpy", "tensorflow-cpu"].map(|name| (name.to_owned(), "1".to_owned()));
         assert_eq!(missing_requirements(list, &installed_packages.into()), ["onnx<=1", "tf2onnx"]);
+    }
+
+    #[test]
+    fn an_installed_version_that_the_offline_folder_lacks_gets_a_placeholder() {
+        let folder = tempfile::tempdir().unwrap();
+        for wheel in ["click-8.5.1-py3-none-any.whl", "Typing_Extensions-4.16.0-py3-none-any.whl"] {
+            fs::write(folder.path().join(wheel), "").unwrap();
+        }
+
+        let mut pins = ["click==8.4.0", "typing-extensions==4.16.0"].map(str::to_owned);
+        replace_unavailable_pins(&mut pins, folder.path(), folder.path()).unwrap();
+
+        let project_dir = folder.path().join("click");
+        let placeholder = format!("click @ {}", file_url(&project_dir));
+        assert_eq!(pins, [placeholder.as_str(), "typing-extensions==4.16.0"]);
+        assert_eq!(package_name(&placeholder), "click");
+
+        let metadata = fs::read_to_string(project_dir.join("pyproject.toml")).unwrap();
+        assert_eq!(metadata, "[project]\nname = \"click\"\nversion = \"8.4.0\"\n");
     }
 }
