@@ -127,6 +127,8 @@ def compare_flows(cluster: SeparateHosts) -> None:
         if ranks > 1:
             wait_for_text(folder / f"{name}.log", "step 4", client)
             size = (folder / "sales.csv").stat().st_size
+            print_shares(cluster, size)
+            print("  killing an executor", flush=True)
             cluster.kill_last_executor(name)
 
         assert client.wait() == 0
@@ -334,7 +336,8 @@ def measure_start(program: str, folder: Path, options: argparse.Namespace) -> No
     cluster = Cluster(program, folder / "code", "--dir", str(folder / "cluster"))
     with cluster.up("--workers=2"):
         for engine, script in TINY_PROGRAMS.items():
-            arguments = ["run", "--engine", engine, "--ranks=2", "--cpus=1", "python", "-c", script]
+            # Each node gets one core. `--cpus` would also throttle it, unlike the nodes started by hand.
+            arguments = ["run", "--engine", engine, "--ranks=2", "python", "-c", script]
             runs: dict[str, Callable[[], object]] = {
                 "Cohort": partial(cluster.run, *arguments),
                 "by hand": partial(start_by_hand, engine, folder),
