@@ -28,6 +28,7 @@ def main():
         optimizer.step()
         if rank == 0 and step % 50 == 0:
             print(f"step {step}/{STEPS} on {ranks} processes: loss {loss.item():.4f}", flush=True)
+    dist.barrier()
     dist.destroy_process_group()
 
 

@@ -34,7 +34,8 @@ fn idle_connections_do_not_block_other_clients() {
     cluster.wait_for("up", |event| event["event"] == "up");
 
     let job = write_small_job(folder, "[resources]\nranks = 2\n");
-    let mut job_follower = submit(&job, &dir, &["stop.max_steps=600"]);
+    // The job must outlast the opening of the connections on any machine.
+    let mut job_follower = submit(&job, &dir, &["stop.max_steps=1000000"]);
     job_follower.wait_for_step(3);
 
     let connect = |_| TcpStream::connect(("127.0.0.1", port)).expect("connected");
@@ -44,11 +45,14 @@ fn idle_connections_do_not_block_other_clients() {
     let (_, rank_pid) = cluster.ranks()[1];
     kill(rank_pid, Signal::SIGKILL).expect("killed");
     eventually("the rank is replaced", || {
-        (fetch_job_status(&dir, "small")["restarts"] == 1 && cluster.ranks().len() == 2)
+        let status = fetch_job_status(&dir, "small");
+        (status["restarts"] == 1 && status["phase"] == "running" && cluster.ranks().len() == 2)
             .then_some(())
     });
 
-    job_follower.finish().expect_code(0);
+    invoke_cli(&dir, &["stop", "small"]).expect_code(0);
+    // Exit code 8 means that the job was stopped.
+    job_follower.finish().expect_code(8);
     drop(idle_connections);
     cluster.stop();
 }

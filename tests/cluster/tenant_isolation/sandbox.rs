@@ -279,15 +279,19 @@ fn a_project_that_fills_the_disk_and_starts_2000_processes_does_not_affect_other
         assert!(output.code != 0 && output.stderr.contains("worker.project_disk"), "{output:?}");
     };
     assert_hits_disk_limit("/tmp/large");
-    eventually("free space", || (free_megabytes() > 54).then_some(()));
+    eventually("free space", || (free_megabytes() > 48).then_some(()));
 
     cluster
         .run_job("greedy", ["sh", "-c", "mkdir -p ~/.cache; echo mine | tee ~/work ~/.cache/work"])
         .expect_code(0);
     assert_hits_disk_limit("$HOME/large");
-    // Go further over the limit. Otherwise deleting the project's caches might free enough space.
+    // This folder alone must exceed the limit of 32 MiB. Otherwise deleting the project's caches
+    // might free enough space.
     let large_dir = Path::new(&mounted_disk).join("worker-w/projects/greedy/home/large");
-    fs::write(large_dir.join("more"), vec![0; 3 << 20]).expect("written");
+    let files = fs::read_dir(&large_dir).expect("a folder").flatten();
+    let used_bytes: usize = files.map(|it| it.metadata().expect("a file").len() as usize).sum();
+    let missing_bytes = (33_usize << 20).saturating_sub(used_bytes);
+    fs::write(large_dir.join("more"), vec![0; missing_bytes]).expect("written");
     cluster.run_job("modest", ["sh", "-ec", write_checkpoint]).expect_code(0);
 
     // The worker does not delete the project's home folder. Instead, the error suggests a command
