@@ -50,6 +50,9 @@ fn idle_connections_do_not_block_other_clients() {
             .then_some(())
     });
 
+    let saved_step = fetch_job_status(&dir, "small")["checkpoint"]["step"].as_u64().unwrap_or(0);
+    job_follower.wait_for_checkpoint(saved_step + 600);
+
     invoke_cli(&dir, &["stop", "small"]).expect_code(0);
     // Exit code 8 means that the job was stopped.
     job_follower.finish().expect_code(8);

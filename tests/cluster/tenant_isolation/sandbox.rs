@@ -279,7 +279,7 @@ fn a_project_that_fills_the_disk_and_starts_2000_processes_does_not_affect_other
         assert!(output.code != 0 && output.stderr.contains("worker.project_disk"), "{output:?}");
     };
     assert_hits_disk_limit("/tmp/large");
-    eventually("free space", || (free_megabytes() > 48).then_some(()));
+    eventually("free space", || (free_megabytes() > 54).then_some(()));
 
     cluster
         .run_job("greedy", ["sh", "-c", "mkdir -p ~/.cache; echo mine | tee ~/work ~/.cache/work"])

@@ -14,7 +14,7 @@ use sha2::{Digest, Sha256};
 use super::indexes::{add_source_hint, package_folder};
 use super::installed::packages_for_program;
 use super::integrity::install_and_verify;
-use super::list::file_url;
+use super::list::{file_url, parse_package_name};
 use super::uv::Uv;
 use crate::exec::cache::EntryRecipe;
 use crate::exec::start::find_program;
@@ -125,12 +125,11 @@ fn replace_unavailable_pins(
     wheel_dir: &Path,
     placeholder_dir: &Path,
 ) -> io::Result<()> {
-    let normalize = |text: &str| text.to_lowercase().replace(['_', '.'], "-");
     let entries = fs::read_dir(wheel_dir).into_iter().flatten().flatten();
     let available_pins = BTreeSet::from_iter(entries.filter_map(|entry| {
         let file_name = entry.file_name().into_string().ok()?;
         let mut fields = file_name.split('-');
-        Some(format!("{}=={}", normalize(fields.next()?), fields.next()?))
+        Some(format!("{}=={}", parse_package_name(fields.next()?)?, fields.next()?))
     }));
 
     for pin in pins.iter_mut().filter(|pin| !available_pins.contains(*pin)) {

@@ -129,7 +129,7 @@ pub(super) fn file_url(path: &Path) -> String {
 }
 
 /// Returns the normalized package name at the start of `text`.
-fn parse_package_name(text: &str) -> Option<String> {
+pub(super) fn parse_package_name(text: &str) -> Option<String> {
     let end = text.find(|c: char| !(c.is_ascii_alphanumeric() || "-_.".contains(c)));
     let name = text[..end.unwrap_or(text.len())].to_lowercase().replace(['_', '.'], "-");
     name.starts_with(|c: char| c.is_ascii_alphanumeric()).then_some(name)
