@@ -106,7 +106,7 @@ def main():
                       for _ in range(args.rounds + 1)][1:]
             seconds = ([r[side][0] for r in rounds] for side in (0, 1))
             memory = [statistics.median(r[side][1] for r in rounds) for side in (0, 1)]
-            results.ratio(f"loading images from {name}", *seconds, "s", peer=peer, note="{:.0f}/{:.0f} MiB".format(*memory))
+            results.ratio(f"loading images from {name}", *seconds, "s", peer=peer, target=1, note="{:.0f}/{:.0f} MiB".format(*memory))
     results.finish()
 
 

@@ -192,15 +192,8 @@ def create_proxy(port: int) -> socketserver.TCPServer:
     return Proxy(("127.0.0.1", 0), Tunnel)
 
 
-def seaweedfs(harness: StoreHarness) -> None:
-    new_certificate = "openssl req -x509 -newkey rsa:2048 -nodes -days 2"
-    harness.run(*f"{new_certificate} -subj /CN=authority -keyout ca.key -out ca.pem".split())
-    harness.run(
-        *f"{new_certificate} -subj /CN=s3 -keyout s3.key -out s3.pem -CA ca.pem -CAkey ca.key".split(),
-        *["-addext", "subjectAltName=DNS:*.s3.test,IP:127.0.0.1"],
-        *["-addext", "basicConstraints=CA:FALSE"],
-    )
-
+def start_seaweedfs(harness: StoreHarness, extra_options: dict[str, str]) -> int:
+    """Starts SeaweedFS in the folder `weed`, and returns its S3 port."""
     keys = [{"accessKey": KEY, "secretKey": SECRET}]
     user = {"name": KEY, "credentials": keys, "actions": ["Admin", "Read", "Write", "List"]}
     (harness.folder / "s3.json").write_text(json.dumps({"identities": [user]}))
@@ -212,17 +205,33 @@ def seaweedfs(harness: StoreHarness) -> None:
         for suffix in ("", ".grpc")
     ]
     ports = dict(zip(names, free_ports(len(names)), strict=True))
-    options = {"dir": "weed", "master.telemetry": "false", "master.volumeSizeLimitMB": "256"}
+    options = {"dir": "weed", "master.telemetry": "false"} | extra_options
     options |= dict.fromkeys(["ip", "ip.bind", "s3.ip.bind"], "127.0.0.1")
     options |= {"volume.max": "32", "s3": "true", "s3.config": "s3.json", "s3.port.iceberg": "0"}
-    options |= {"s3.key.file": "s3.key", "s3.cert.file": "s3.pem", "s3.domainName": "s3.test"}
     harness.start("weed", "server", *(f"-{name}={it}" for name, it in (options | ports).items()))
+    return ports["s3.port"]
 
-    port = ports["s3.port"]
-    ca_file = str(harness.folder / "ca.pem")
-    s3 = client(f"https://127.0.0.1:{port}", verify=ca_file)
+
+def create_first_object(s3: Any) -> None:
+    """Creates the bucket, and waits until the server accepts objects."""
     retry_until_ready(lambda: s3.create_bucket(Bucket=BUCKET))
     retry_until_ready(lambda: s3.put_object(Bucket=BUCKET, Key="ready", Body=b"yes"))
+
+
+def seaweedfs(harness: StoreHarness) -> None:
+    new_certificate = "openssl req -x509 -newkey rsa:2048 -nodes -days 2"
+    harness.run(*f"{new_certificate} -subj /CN=authority -keyout ca.key -out ca.pem".split())
+    harness.run(
+        *f"{new_certificate} -subj /CN=s3 -keyout s3.key -out s3.pem -CA ca.pem -CAkey ca.key".split(),
+        *["-addext", "subjectAltName=DNS:*.s3.test,IP:127.0.0.1"],
+        *["-addext", "basicConstraints=CA:FALSE"],
+    )
+
+    options = {"master.volumeSizeLimitMB": "256", "s3.domainName": "s3.test"}
+    options |= {"s3.key.file": "s3.key", "s3.cert.file": "s3.pem"}
+    port = start_seaweedfs(harness, options)
+    ca_file = str(harness.folder / "ca.pem")
+    create_first_object(client(f"https://127.0.0.1:{port}", verify=ca_file))
 
     proxy = harness.serve(create_proxy(port))
     harness.env |= {"AWS_CA_BUNDLE": ca_file, "HTTPS_PROXY": proxy, "https_proxy": proxy}

@@ -38,6 +38,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 import results
 from harness.cluster import wait_until
+from harness.http_load import run_wrk
 from harness.replicated import ReplicatedCluster
 
 FEATURES = [f"f{number}" for number in range(10)]
@@ -209,16 +210,6 @@ def feast(folder: Path, records: int) -> Iterator[int]:
         server.wait()
 
 
-def run_wrk(script: Path, port: int, connections: int, seconds: int) -> tuple[float, float]:
-    """Runs wrk and returns (requests per second, p99 latency in milliseconds)."""
-    command = f"wrk -t1 -c{connections} -d{seconds}s --latency http://127.0.0.1:{port} -s".split()
-    report = subprocess.run([*command, script], capture_output=True, text=True, check=True).stdout
-    rate = re.search(r"Requests/sec:\s+([\d.]+)", report)
-    p99 = re.search(r"99%\s+([\d.]+)(us|ms|s)", report)
-    assert rate and p99 and "Non-2xx" not in report and "Socket errors" not in report, report
-    return float(rate[1]), float(p99[1]) * {"us": 0.001, "ms": 1, "s": 1000}[p99[2]]
-
-
 def benchmark_reads(cluster: ReplicatedCluster, args: argparse.Namespace) -> None:
     client = create_feature_group(cluster, [f"{name}:float" for name in FEATURES])
     for first in range(0, args.records, 5_000):
@@ -251,10 +242,10 @@ def benchmark_reads(cluster: ReplicatedCluster, args: argparse.Namespace) -> Non
             choice = f"local id = math.random(0, {args.records - 1})"
             script.write_text(f"function request() {choice}; return {request} end")
             run_wrk(script, port, args.connections, 1)
-            rate, p99 = run_wrk(script, port, args.connections, args.seconds)
-            rates[name].append(rate)
-            p99_latencies[name].append(p99)
-            print(f"round {round_index}, {name}: {rate:.0f} reads/s, {p99:.2f} ms", file=sys.stderr)
+            load = run_wrk(script, port, args.connections, args.seconds)
+            rates[name].append(load.requests_per_second)
+            p99_latencies[name].append(load.p99_milliseconds)
+            print(f"round {round_index}, {name}: {load}", file=sys.stderr)
 
     results.check("the leader stays the same", cluster.leader() == leader)
     for name, peer, target in (("the leader", "Feast", None), ("a follower", "the leader", 0.8)):

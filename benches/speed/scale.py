@@ -4,7 +4,7 @@
 # ///
 """Runs the same operations on a typical cluster and on one ten times larger, and compares how they scale.
 
-Usage: uv run benches/speed/scale.py CLUSTER [--jobs 2000000] [--workers 1000] [--consoles 100]
+Usage: uv run benches/speed/scale.py CLUSTER [--only PART...] [--jobs 2000000] [--workers 1000] [--consoles 100]
 
 The flags set the larger size. A single coordinator gets the finished jobs from `history.py` and the simulated
 workers from `fleet.py`. Each worker runs the replica of one endpoint, and every ten endpoints share a model. The
@@ -15,7 +15,11 @@ history, which can only be loaded into a single coordinator.
 
 An operation's work grows tenfold if it touches all records, workers or endpoints, as filtering and sorting do, and
 is constant otherwise. An operation fails if its median grows more than twice as much as its work. A list page must
-take at most 50 ms.
+take at most 50 ms. With all consoles open, the overview must take at most 200 ms, and other calls at most twice as
+long as without them. The part `consoles` measures only that.
+
+The parts `deployment` and `groups` deploy all endpoints and create model groups on new clusters, at both sizes in turns.
+Ten times as many must take at most twelve times as long.
 """
 
 import argparse
@@ -60,6 +64,12 @@ PAGE_WORK_GROWTH = {
 }
 REFRESH_SECONDS = 2
 ENDPOINTS_PER_MODEL = 10
+CREATING_THREADS = 4
+MAX_CREATION_GROWTH = 12
+MAX_OVERVIEW_MS = 200
+MAX_SLOWDOWN_BY_CONSOLES = 2
+OVERVIEW_WITH_CONSOLES = "with consoles: an update of `/`"
+WITHOUT_CONSOLES = "without consoles: "
 
 
 @dataclass
@@ -160,9 +170,18 @@ class FleetCluster(Cluster):
             self.execute("submit", spec={**job["spec"], "name": f"{fleet.MODEL}{number}"})
             self.wait("job", f"{fleet.MODEL}{number}", "succeeded")
 
-        with ThreadPoolExecutor(4) as pool:
+        with ThreadPoolExecutor(CREATING_THREADS) as pool:
             names = [f"e{number}" for number in range(workers)]
             return time_call(lambda: list(pool.map(self.deploy, names, models)))
+
+    def create_model_groups(self, count: int) -> float:
+        """Returns the seconds that it took."""
+
+        def create(number: int) -> None:
+            self.execute("apply", kind="model-group", name=f"g{number}", spec={})
+
+        with ThreadPoolExecutor(CREATING_THREADS) as pool:
+            return time_call(lambda: list(pool.map(create, range(count))))
 
     def attached(self, previous_sessions: int) -> None:
         """Waits until each worker has a new session."""
@@ -297,11 +316,10 @@ def measure_heartbeats(table: MeasurementTable, cluster: FleetCluster, rounds: i
     table.add("CPU time at rest, for each heartbeat", costs, "µs", 1)
 
 
-def measure_consoles(
-    table: MeasurementTable, cluster: FleetCluster, size: ClusterSize, repeats: int, seconds: float
+def measure_http(
+    table: MeasurementTable, cluster: FleetCluster, size: ClusterSize, repeats: int
 ) -> None:
-    link = cluster.run_json("console")["link"]
-    browser = Browser(link, cluster.token)
+    browser = Browser(cluster.run_json("console")["link"], cluster.token)
     names = [f"e{n}" for n in range(size.workers - 1)]
     # The first request to each replica opens a connection.
     for name in names:
@@ -312,52 +330,105 @@ def measure_consoles(
             f"console: `{path}`", [browser.load(path) for _ in range(repeats)], "ms", work_growth
         )
 
+
+@contextmanager
+def open_consoles(cluster: FleetCluster, count: int) -> Iterator[dict[str, list[float]]]:
+    """Refreshes `count` pages during the block. Yields the seconds of each path's updates."""
+    link = cluster.run_json("console")["link"]
     stop_event = threading.Event()
     updates = {path: list[float]() for path in PAGE_WORK_GROWTH}
 
     def refresh_console(number: int) -> None:
-        console_browser = Browser(link, cluster.token)
+        browser = Browser(link, cluster.token)
         path = list(PAGE_WORK_GROWTH)[number % len(PAGE_WORK_GROWTH)]
-        pause = REFRESH_SECONDS * number / size.consoles
+        pause = REFRESH_SECONDS * number / count
         while not stop_event.wait(pause):
-            updates[path].append(elapsed := console_browser.load(path))
+            updates[path].append(elapsed := browser.load(path))
             # Back off as `console.js` does.
             pause = min(max(REFRESH_SECONDS, 4 * elapsed), 15)
 
-    page_times = []
-    prediction_times = []
-    pid = cluster.processes[1].pid
-    with cluster.undisturbed("next to the consoles", 0), ThreadPoolExecutor(size.consoles) as pool:
-        consoles = [pool.submit(refresh_console, number) for number in range(size.consoles)]
-        cpu_before = cpu_seconds(pid)
-        started_at = time.monotonic()
+    with ThreadPoolExecutor(count) as pool:
+        consoles = [pool.submit(refresh_console, number) for number in range(count)]
         try:
-            while time.monotonic() < started_at + seconds:
-                page = cluster.clients[0].execute_timed(
-                    "query", kinds=["job"], descending=True, limit=100
-                )
-                page_times.append(page[0])
-                prediction_times.append(browser.predict("e0"))
-                # Give the consoles a change to show.
-                cluster.execute(
-                    "tag", kind="job", name="sweep7", set={"n": str(len(page_times))}, remove=[]
-                )
-                time.sleep(0.1)
+            yield updates
         finally:
             stop_event.set()
-        cores = (cpu_seconds(pid) - cpu_before) / (time.monotonic() - started_at)
-        for console in consoles:
-            console.result()
+    for console in consoles:
+        console.result()
 
-    overview_times = updates.pop("/")
-    other_times = [elapsed for times in updates.values() for elapsed in times]
-    table.add("with consoles: an update of `/`", overview_times, "ms", SCALE_FACTOR)
-    table.add("with consoles: an update of another page", other_times, "ms", 1)
-    table.add(
-        "with consoles: a page of the newest jobs", page_times, "ms", 1, job_history.MAX_PAGE_MS
+
+def time_other_calls(cluster: FleetCluster, seconds: float) -> dict[str, float]:
+    """Makes a few kinds of call ten times a second, and returns the median seconds of each."""
+    browser = Browser(cluster.run_json("console")["link"], cluster.token)
+    client = cluster.clients[0]
+    newest_jobs: Json = {"kinds": ["job"], "descending": True, "limit": 100}
+
+    def change_tag() -> float:
+        # This also gives the consoles a change to show.
+        tags = {"time": str(time.time())}
+        return client.execute_timed("tag", kind="job", name="sweep7", set=tags, remove=[])[0]
+
+    calls = {
+        "a page of the newest jobs": lambda: client.execute_timed("query", **newest_jobs)[0],
+        "predict": lambda: browser.predict("e0"),
+        "tag a job": change_tag,
+    }
+    times = {name: list[float]() for name in calls}
+    deadline = time.monotonic() + seconds
+    while time.monotonic() < deadline:
+        for name, call in calls.items():
+            times[name].append(call())
+        time.sleep(0.1)
+    return {name: statistics.median(values) for name, values in times.items()}
+
+
+def measure_consoles(
+    table: MeasurementTable, cluster: FleetCluster, size: ClusterSize, args: argparse.Namespace
+) -> None:
+    """Times other calls without and with the consoles, in turns."""
+    usual_rounds = []
+    busy_rounds = []
+    overview_times = []
+    other_page_times = []
+    cores = []
+    pid = cluster.processes[1].pid
+    with cluster.undisturbed("next to the consoles", 0):
+        for _ in range(args.rounds):
+            usual_rounds.append(time_other_calls(cluster, args.seconds))
+
+            cpu_before = cpu_seconds(pid)
+            with open_consoles(cluster, size.consoles) as updates:
+                busy_rounds.append(time_other_calls(cluster, args.seconds))
+            cores.append((cpu_seconds(pid) - cpu_before) / args.seconds)
+            overview_times += updates.pop("/")
+            other_page_times += [elapsed for times in updates.values() for elapsed in times]
+
+    table.add(OVERVIEW_WITH_CONSOLES, overview_times, "ms", SCALE_FACTOR)
+    table.add("with consoles: an update of another page", other_page_times, "ms", 1)
+    table.add("with consoles: CPU time", cores, "cores", SCALE_FACTOR)
+    for name in usual_rounds[0]:
+        limit = job_history.MAX_PAGE_MS if name.startswith("a page") else None
+        table.add(f"{WITHOUT_CONSOLES}{name}", [it[name] for it in usual_rounds], "ms", 1)
+        table.add(f"with consoles: {name}", [it[name] for it in busy_rounds], "ms", 1, limit)
+
+
+def report_consoles(table: MeasurementTable, consoles: int) -> None:
+    overview_times = table[OVERVIEW_WITH_CONSOLES].values
+    results.figure(
+        f"the overview, with {consoles} consoles", overview_times, "ms", at_most=MAX_OVERVIEW_MS
     )
-    table.add("with consoles: predict", prediction_times, "ms", 1)
-    table.add("with consoles: CPU time", [cores], "cores", SCALE_FACTOR)
+
+    prefixed_names = (it for it in table if it.startswith(WITHOUT_CONSOLES))
+    for name in (it.removeprefix(WITHOUT_CONSOLES) for it in prefixed_names):
+        usual_times = table[f"{WITHOUT_CONSOLES}{name}"].values
+        busy_times = table[f"with consoles: {name}"].values
+        results.figure(
+            f"{name}, slowdown by {consoles} consoles",
+            [busy / usual for usual, busy in zip(usual_times, busy_times, strict=True)],
+            "×",
+            at_most=MAX_SLOWDOWN_BY_CONSOLES,
+            note=f"usually {results.format_spread(usual_times)} ms",
+        )
 
 
 def measure_leader_recovery(
@@ -388,7 +459,26 @@ def measure_leader_recovery(
     table.add(f"{description}, until all workers are back", reattach_times, "s", SCALE_FACTOR)
 
 
-def measure(
+@contextmanager
+def new_cluster(program: Path, home: Path, nodes: int) -> Iterator[FleetCluster]:
+    """Yields a cluster whose coordinators are not started yet."""
+    with ExitStack() as stack:
+        folder = stack.enter_context(tempfile.TemporaryDirectory(dir=home))
+        yield FleetCluster(program, Path(folder) / "cluster", nodes, stack)
+
+
+def start_with_history(cluster: FleetCluster, samples: Json, jobs: int) -> float:
+    """Starts a single coordinator, and returns the seconds in which it built its index."""
+    command = [*cluster.base_command, "--dir", str(cluster.folder / "n1")]
+    job_history.fill_archive(command, samples, job_history.generate_history(jobs))
+    print("  the history is generated", flush=True)
+
+    cluster.start(1)
+    log = cluster.folder / "output.log"
+    return job_history.wait_for_logged_number(log, job_history.INDEX_BUILT_PATTERN)
+
+
+def measure_operations(
     args: argparse.Namespace, home: Path, size: ClusterSize, samples: Json
 ) -> MeasurementTable:
     print(
@@ -396,50 +486,71 @@ def measure(
     )
     table = MeasurementTable()
     job = samples["job"]
-    with ExitStack() as stack:
-        folder = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=home))) / "one"
-        cluster = FleetCluster(args.cluster, folder, 1, stack)
-        job_history.fill_archive(
-            [*cluster.base_command, "--dir", str(folder / "n1")],
-            samples,
-            job_history.generate_history(size.jobs),
-        )
-        print("  the history is generated", flush=True)
-
-        cluster.start(1)
-        table.add(
-            "building the index",
-            [
-                job_history.wait_for_logged_number(
-                    folder / "output.log", job_history.INDEX_BUILT_PATTERN
-                )
-            ],
-            "s",
-            SCALE_FACTOR,
-        )
-        index_bytes = sum(file.stat().st_size for file in job_history.index_files(folder / "n1"))
+    with new_cluster(args.cluster, home, 1) as cluster:
+        index_seconds = start_with_history(cluster, samples, size.jobs)
+        table.add("building the index", [index_seconds], "s", SCALE_FACTOR)
+        index_files = job_history.index_files(cluster.folder / "n1")
+        index_bytes = sum(file.stat().st_size for file in index_files)
         table.add("size of the index", [index_bytes / 2**20], "MiB", SCALE_FACTOR)
 
-        table.add(
-            "deploying all endpoints", [cluster.populate(size.workers, job)], "s", SCALE_FACTOR
-        )
+        cluster.populate(size.workers, job)
         measure_heartbeats(table, cluster, args.rounds)
         measure_lists(table, cluster.clients[0], size.jobs, args.repeats)
         measure_commands(table, cluster, size, job, args.repeats)
-        measure_consoles(table, cluster, size, args.repeats, args.seconds)
+        measure_http(table, cluster, size, args.repeats)
+        measure_consoles(table, cluster, size, args)
         table.add(
             "peak memory", [job_history.peak_mib(cluster.processes[1].pid)], "MiB", SCALE_FACTOR
         )
         measure_leader_recovery(table, cluster, "a restart", args.rounds)
 
-    with ExitStack() as stack:
-        folder = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=home))) / "three"
-        cluster = FleetCluster(args.cluster, folder, 3, stack)
+    with new_cluster(args.cluster, home, 3) as cluster:
         for node in 1, 2, 3:
             cluster.start(node)
         cluster.populate(size.workers, job)
         measure_leader_recovery(table, cluster, "a new leader", args.rounds)
     return table
+
+
+def measure_only_consoles(
+    args: argparse.Namespace, home: Path, size: ClusterSize, samples: Json
+) -> MeasurementTable:
+    table = MeasurementTable()
+    with new_cluster(args.cluster, home, 1) as cluster:
+        start_with_history(cluster, samples, size.jobs)
+        cluster.populate(size.workers, samples["job"])
+        measure_consoles(table, cluster, size, args)
+    return table
+
+
+def compare_creation(
+    args: argparse.Namespace,
+    home: Path,
+    name: str,
+    count: int,
+    create: Callable[[FleetCluster, int], float],
+) -> None:
+    """Times `create` with a tenth of `count` and with all of it, in turns."""
+
+    def time_on_new_cluster(size: int) -> float:
+        with new_cluster(args.cluster, home, 1) as cluster:
+            cluster.start(1)
+            # This waits for the election.
+            cluster.execute("workers")
+            return create(cluster, size)
+
+    small_count = count // SCALE_FACTOR
+    rounds = [
+        (time_on_new_cluster(small_count), time_on_new_cluster(count)) for _ in range(args.rounds)
+    ]
+    small_times, large_times = map(results.format_spread, zip(*rounds, strict=True))
+    results.figure(
+        f"{name}, {count:,} against {small_count:,}",
+        [large / small for small, large in rounds],
+        "×",
+        at_most=MAX_CREATION_GROWTH,
+        note=f"{large_times} against {small_times} s",
+    )
 
 
 def compare(baseline: MeasurementTable, full: MeasurementTable) -> None:
@@ -476,9 +587,16 @@ def main() -> None:
     parser.add_argument("--jobs", type=int, default=2_000_000, help="at least 10,000")
     parser.add_argument("--workers", type=int, default=1_000, help="at least 20")
     parser.add_argument("--consoles", type=int, default=100, help="at least 20")
+    parser.add_argument("--groups", type=int, default=40_000, help="model groups; at least 10")
+    parser.add_argument(
+        "--only",
+        nargs="+",
+        choices=["operations", "consoles", "deployment", "groups"],
+        default=["operations", "deployment", "groups"],
+    )
     parser.add_argument("--repeats", type=int, default=21, help="of each request")
     parser.add_argument("--rounds", type=int, default=3, help="of the slow operations")
-    parser.add_argument("--seconds", type=float, default=20, help="for which the consoles are open")
+    parser.add_argument("--seconds", type=float, default=8, help="of each turn with consoles")
     args = parser.parse_args()
 
     # Exit cleanly on SIGTERM, so that child processes and gigabytes of data are removed.
@@ -492,10 +610,26 @@ def main() -> None:
         full.jobs // SCALE_FACTOR, full.workers // SCALE_FACTOR, full.consoles // SCALE_FACTOR
     )
     with tempfile.TemporaryDirectory(prefix="cohort-scale.") as folder:
-        sample_cluster = job_history.HistoryCluster(str(args.cluster), Path(folder))
+        home = Path(folder)
+        sample_cluster = job_history.HistoryCluster(str(args.cluster), home)
         with sample_cluster.up():
             samples = sample_cluster.samples()
-        compare(*(measure(args, Path(folder), size, samples) for size in (baseline, full)))
+
+        def deploy(cluster: FleetCluster, count: int) -> float:
+            return cluster.populate(count, samples["job"])
+
+        if "operations" in args.only:
+            tables = [measure_operations(args, home, size, samples) for size in (baseline, full)]
+            compare(*tables)
+            report_consoles(tables[1], full.consoles)
+        elif "consoles" in args.only:
+            report_consoles(measure_only_consoles(args, home, full, samples), full.consoles)
+
+        if "deployment" in args.only:
+            compare_creation(args, home, "deploying endpoints", full.workers, deploy)
+        if "groups" in args.only:
+            create_groups = FleetCluster.create_model_groups
+            compare_creation(args, home, "creating model groups", args.groups, create_groups)
     results.finish()
 
 
