@@ -26,6 +26,7 @@ impl TransportBackend {
         peers: &mut PeerMesh,
         options: &GroupOptions,
     ) -> Result<Self, CollectiveError> {
+        peers.protocol = options.protocol;
         let is_tcp_only = options.transport == Transport::Tcp;
         if peers.world_size == 1 || (is_tcp_only && options.protocol == Protocol::Flat) {
             return Ok(Self::Tcp);

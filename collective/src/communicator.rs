@@ -32,7 +32,7 @@ pub enum Transport {
 }
 
 /// The version of the exchanges between ranks. All ranks of a group must use the same one. Results
-/// have the same bits with either.
+/// have the same bits with each.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Protocol {
     /// Every rank connects to every other. Earlier releases know only this protocol, so a job uses
@@ -40,8 +40,11 @@ pub enum Protocol {
     Flat,
     /// Exchanges follow the hosts, and the ranks of a large group connect only to the peers that
     /// they use.
-    #[default]
     Hierarchical,
+    /// Like `Hierarchical`, but a reduction over TCP keeps enough data in flight to fill a link
+    /// with a long round trip.
+    #[default]
+    DeepPipeline,
 }
 
 /// The settings that a rank needs to join a group.

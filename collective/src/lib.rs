@@ -48,6 +48,7 @@ pub use group::ProcessGroup;
 pub use queue::{CollectiveQueue, CommunicatorGuard, WorkHandle};
 pub use sums::chunk::{CHUNK_ALIGNMENT, chunk_range};
 pub use sums::cpu_scatter::scatter_lanes;
+pub use sums::format::SumFormat;
 pub use sums::lane_fold::LaneFold;
 pub use sums::lane_tree::{LaneTree, Subtree};
 pub use sums::traffic;

@@ -124,6 +124,28 @@ fn blockwise_rounds_and_bf16_gathers_give_the_same_weights() {
     }
 }
 
+/// One rank stacks its lanes, three ranks stack parts of them, and a pipeline stacks nothing.
+#[test]
+fn stacked_lanes_and_bf16_gradients_give_the_same_weights() {
+    let job = ["hyperparameters.dropout=0.1", "stop.max_steps=4"];
+    let pipeline = ["parallel.pipeline=2"];
+    let f32_digest = train_and_digest(&job, "resources.ranks=2", &pipeline);
+    assert_eq!(train_and_digest(&job, "resources.ranks=1", &[]), f32_digest);
+
+    let job = [&job[..], &["parallel.gradient_precision=bf16"]].concat();
+    let expected = train_and_digest(&job, "resources.ranks=2", &pipeline);
+    assert_ne!(expected, f32_digest);
+    for (ranks, mesh) in [
+        ("resources.ranks=1", &[][..]),
+        ("resources.ranks=2", &[]),
+        ("resources.ranks=3", &[]),
+        ("resources.ranks=3", &["parallel.zero=2"]),
+        SHARD_GROUPS,
+    ] {
+        assert_eq!(train_and_digest(&job, ranks, mesh), expected, "{ranks} {mesh:?}");
+    }
+}
+
 #[test]
 fn tensor_parallelism_gives_nearly_the_same_weights() {
     const GROUPED_QUERY_LLAMA: &[&str] = &[

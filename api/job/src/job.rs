@@ -20,7 +20,9 @@ pub use self::batch::{BatchConfig, DEFAULT_LANES, MAX_LANES};
 use self::checks::invalid_uri_error;
 pub use self::output::{OutputConfig, OutputDtype};
 pub use self::overrides::apply_overrides;
-pub use self::parallel::{Determinism, ParallelConfig, PipelineSchedule, PlanningMode, Recompute};
+pub use self::parallel::{
+    Determinism, GradientPrecision, ParallelConfig, PipelineSchedule, PlanningMode, Recompute,
+};
 pub use self::ranks::{ElasticRange, RankCount};
 use crate::buckets::{self, ObjectSelection, OutputSpec};
 pub use crate::channel::{Channel, is_training_channel};

@@ -25,6 +25,10 @@ pub struct StepTime {
     /// after the ranks have formed a process group.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub communication_mean: Option<f64>,
+    /// The part of `communication_mean` that the ranks' different compute times do not explain.
+    /// `None` if all ranks are on one host.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub network: Option<f64>,
     /// The total time spent exchanging gradients, including the overlap with the backward pass.
     #[serde(default)]
     pub communication_total: f64,

@@ -15,6 +15,10 @@ pub struct Goodput {
     pub useful_ms: u64,
     /// Communication between ranks that did not overlap with computation.
     pub communication_ms: u64,
+    /// The part of `communication_ms` in which the ranks waited for the network between hosts, and
+    /// not for a slower rank.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub network_ms: u64,
     /// Time for which training waited for checkpoints.
     pub checkpoint_ms: u64,
     /// From the first placement until training started.
@@ -28,6 +32,10 @@ pub struct Goodput {
     pub other_ms: u64,
     /// Time in the queue. A queued job has no ranks, so this field is in plain milliseconds.
     pub queued_ms: u64,
+}
+
+fn is_zero(milliseconds: &u64) -> bool {
+    *milliseconds == 0
 }
 
 impl Goodput {

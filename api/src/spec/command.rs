@@ -242,7 +242,7 @@ pub struct CommandSpec {
 
 impl CommandSpec {
     /// The highest [`Self::level`] that this release knows.
-    pub const LEVEL: u32 = Self::DATA_ENGINE_LEVEL;
+    pub const LEVEL: u32 = Self::BF16_GRADIENTS_LEVEL;
     /// The level from which workers can stream and shuffle channels.
     pub const STREAMING_LEVEL: u32 = 3;
     /// The level from which workers support sharded models and hierarchical collectives.
@@ -254,6 +254,8 @@ impl CommandSpec {
     pub const EXPLAINER_LEVEL: u32 = 6;
     /// The level from which workers start Spark and Ray, and install added packages.
     pub const DATA_ENGINE_LEVEL: u32 = 7;
+    /// The level from which ranks can sum their gradients in bf16, and keep more data in flight.
+    pub const BF16_GRADIENTS_LEVEL: u32 = 8;
 
     /// Returns the protocol level that a worker needs to read this spec. A worker with a lower
     /// level would fail to read the spec and disconnect, so the leader does not send it such tasks.

@@ -20,7 +20,7 @@ use crate::error::{CollectiveError, CollectiveResult};
 use crate::nccl::comm::NcclComm;
 use crate::nccl::connect::rendezvous;
 use crate::nccl::group::NcclGroup;
-use crate::nccl::kernels::{PACK_SOURCE, SOURCE};
+use crate::nccl::kernels::{BF16_SOURCE, PACK_SOURCE, SOURCE};
 use crate::nccl::library::Nccl;
 use crate::nccl::progress::{GroupFlightLog, LaunchedExchange};
 use crate::queue::lock;
@@ -69,6 +69,7 @@ impl Exchanges {
     pub fn new(nccl: &Nccl, gpu: Gpu, timeout: Duration) -> CollectiveResult<Self> {
         // Load the kernels up front, because loading them later could block on pending exchanges.
         gpu.load(&SOURCE)?;
+        gpu.load(&BF16_SOURCE)?;
         gpu.load(&PACK_SOURCE)?;
 
         let state = Arc::new(WatchdogState {
@@ -128,7 +129,7 @@ impl Exchanges {
         // The flat protocol ignores hosts, as earlier releases do.
         let host_ids = match cpu_group.protocol() {
             Protocol::Flat => vec![0; world_size as usize],
-            Protocol::Hierarchical => cpu_group.host_ids(),
+            Protocol::Hierarchical | Protocol::DeepPipeline => cpu_group.host_ids(),
         };
         let flight_log = GroupFlightLog::for_cpu_group(cpu_group);
         Ok(NcclGroup::new(self.clone(), comm, flight_log, rank, host_ids))

@@ -14,6 +14,7 @@ use crate::nccl::comm::{NcclCall, NcclComm};
 use crate::nccl::exchanges::Exchanges;
 use crate::nccl::gpu_schedule::{DEFAULT_PIECE_LEN, ScheduleCache};
 use crate::nccl::progress::{GroupFlightLog, LaunchedExchange};
+use crate::sums::format::SumFormat;
 
 /// The GPU counterpart of a CPU group. Cheap to clone. Only the compute thread may launch
 /// exchanges.
@@ -35,6 +36,8 @@ pub struct NcclGroup {
     pub(super) schedules: Arc<Mutex<ScheduleCache>>,
     /// See [`DEFAULT_PIECE_LEN`].
     pub(super) piece_len: usize,
+    /// How the ordered sums read their buffers.
+    pub(super) sum_format: SumFormat,
 }
 
 /// A launched exchange. Taking or dropping it makes the compute stream wait for the exchange.
@@ -90,6 +93,7 @@ impl NcclGroup {
             host_ids: host_ids.into(),
             schedules: Arc::default(),
             piece_len: DEFAULT_PIECE_LEN,
+            sum_format: SumFormat::F32,
         }
     }
 

@@ -35,6 +35,6 @@ mod version;
 pub use exchanges::Exchanges;
 pub use gpu_schedule::DEFAULT_PIECE_LEN;
 pub use group::{NcclGroup, PendingExchange};
-pub use kernels::{PACK_SOURCE, SOURCE};
+pub use kernels::{BF16_SOURCE, PACK_SOURCE, SOURCE};
 pub use library::{LIBRARY_ENV_VAR, Nccl};
 pub use version::NcclVersion;

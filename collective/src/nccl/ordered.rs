@@ -10,7 +10,7 @@
 
 use std::ops::Range;
 
-use cuda::{Buffer, Grid};
+use cuda::{Buffer, Grid, Source};
 
 use crate::call::Operation;
 use crate::checks::invalid_call;
@@ -18,13 +18,29 @@ use crate::error::CollectiveResult;
 use crate::nccl::comm::NcclCall;
 use crate::nccl::gpu_schedule::upload_additions;
 use crate::nccl::group::{NcclGroup, PendingExchange, describe_sum, sum_output_buffer};
-use crate::nccl::kernels::SOURCE;
+use crate::nccl::kernels::{BF16_SOURCE, SOURCE};
 use crate::queue::lock;
 use crate::sums::combine::ReductionPlan;
+use crate::sums::format::SumFormat;
 use crate::sums::lane_tree::LaneTree;
 use crate::sums::traffic::{ALIGNMENT, single_host_shard_len, spans_hosts};
 
 impl NcclGroup {
+    /// Sets how [`Self::reduce_lanes`] and [`Self::scatter_lanes`] read their buffers.
+    #[must_use]
+    pub fn with_sum_format(mut self, sum_format: SumFormat) -> Self {
+        self.sum_format = sum_format;
+        self
+    }
+
+    /// Returns the source and the name of the kernel that adds rows.
+    pub(super) fn sum_kernel(&self) -> (&'static Source, &'static str) {
+        match self.sum_format {
+            SumFormat::F32 => (&SOURCE, "ordered_sum"),
+            SumFormat::Bf16Pairs => (&BF16_SOURCE, "ordered_sum_bf16"),
+        }
+    }
+
     /// Adds up the buffers of all ranks as [`crate::Communicator::all_reduce`] does.
     pub fn sum(&self, input: Buffer) -> CollectiveResult<PendingExchange> {
         self.reduce_lanes(&LaneTree::new(self.world_size), vec![input])
@@ -111,9 +127,10 @@ impl NcclGroup {
                 self.launch(calls)?;
                 let local_shard = output.view(shard_range(rank));
                 let addition_count = additions.len() / 2;
+                let (source, kernel) = self.sum_kernel();
                 gpu.communication_stream().launch(
-                    &SOURCE,
-                    "ordered_sum",
+                    source,
+                    kernel,
                     Grid::elementwise(row_len),
                     &[
                         &**scratch,

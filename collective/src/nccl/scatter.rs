@@ -12,7 +12,7 @@ use crate::error::CollectiveResult;
 use crate::nccl::comm::NcclCall;
 use crate::nccl::gpu_schedule::GpuSchedule;
 use crate::nccl::group::{NcclGroup, PendingExchange, describe_sum, sum_output_buffer};
-use crate::nccl::kernels::{PACK_SOURCE, SOURCE};
+use crate::nccl::kernels::PACK_SOURCE;
 use crate::queue::lock;
 use crate::sums::lane_tree::{LaneTree, Subtree};
 use crate::sums::scatter::{ScatterSchedule, check_partial_lens};
@@ -193,9 +193,10 @@ impl NcclGroup {
 
         let row_len = first_row.len();
         let addition_count = additions.len() / 2;
+        let (source, kernel) = self.sum_kernel();
         self.exchanges.gpu().communication_stream().launch(
-            &SOURCE,
-            "ordered_sum",
+            source,
+            kernel,
             Grid::elementwise(row_len),
             &[
                 first_row,

@@ -6,10 +6,10 @@ use std::ops::Range;
 
 use api_job::Rank;
 
-use crate::call::ReduceOp;
 use crate::communicator::Communicator;
 use crate::error::{CollectiveError, CollectiveResult};
 use crate::sums::combine::ReductionPlan;
+use crate::sums::format::SumFormat;
 use crate::sums::lane_tree::{LaneTree, Subtree};
 use crate::sums::scatter::{
     HostLayout, Message, RowSum, ScatterSchedule, Stage, check_partial_lens, check_subtrees,
@@ -36,6 +36,7 @@ pub fn scatter_lanes(
     subtrees_by_rank: &[Vec<Subtree>],
     partials: &[&[f32]],
     shard_len: usize,
+    format: SumFormat,
 ) -> Result<Vec<Vec<f32>>, CollectiveError> {
     let rank = group.rank().0 as usize;
     let world_size = group.world_size() as usize;
@@ -46,11 +47,11 @@ pub fn scatter_lanes(
     let host_ids = group.host_ids();
     let host_count = HostLayout::new(&host_ids).hosts.len();
     if host_count == 1 || host_count == world_size {
-        return scatter_directly(group, tree, subtrees_by_rank, partials, shard_len);
+        return scatter_directly(group, tree, subtrees_by_rank, partials, shard_len, format);
     }
 
     let schedule = ScatterSchedule::new(tree, subtrees_by_rank, &host_ids, rank)?;
-    scatter_through_relays(group, &schedule, partials, shard_len)
+    scatter_through_relays(group, &schedule, partials, shard_len, format)
 }
 
 /// Sends every shard straight to its owner. The i-th all-to-all carries each rank's i-th partial
@@ -61,6 +62,7 @@ fn scatter_directly(
     subtrees_by_rank: &[Vec<Subtree>],
     partials: &[&[f32]],
     shard_len: usize,
+    format: SumFormat,
 ) -> CollectiveResult<Vec<Vec<f32>>> {
     let world_size = subtrees_by_rank.len();
     let exchange_count = subtrees_by_rank.iter().map(Vec::len).max().unwrap_or(0);
@@ -97,7 +99,7 @@ fn scatter_directly(
         for (sum, result) in sums.iter().zip(&mut results) {
             let parts: Vec<&[f32]> =
                 sum.slots.iter().map(|slot| &received[slot * slot_len..][..slot_len]).collect();
-            sum.plan.run(&parts, &mut result[start..][..slot_len], ReduceOp::Sum, 1);
+            format.sum(&sum.plan, &parts, &mut result[start..][..slot_len]);
         }
     }
     Ok(results)
@@ -135,6 +137,7 @@ fn scatter_through_relays(
     schedule: &ScatterSchedule,
     partials: &[&[f32]],
     shard_len: usize,
+    format: SumFormat,
 ) -> CollectiveResult<Vec<Vec<f32>>> {
     let world_size = group.world_size() as usize;
     let max_slot_len = MAX_PIECE_LEN.div_ceil(world_size);
@@ -156,7 +159,7 @@ fn scatter_through_relays(
         for (stage, max_send_len) in schedule.stages.iter().zip(max_send_lens) {
             exchange_messages(group, stage, &mut scratch, slot_len, max_send_len)?;
             for sum in &stage.sums {
-                add_rows(sum, &mut scratch, slot_len);
+                add_rows(sum, &mut scratch, slot_len, format);
             }
         }
 
@@ -220,15 +223,13 @@ fn split_messages(
     ranges
 }
 
-fn add_rows(sum: &RowSum, scratch: &mut [f32], slot_len: usize) {
+fn add_rows(sum: &RowSum, scratch: &mut [f32], slot_len: usize, format: SumFormat) {
     let rows = &mut scratch[sum.first_row.start * slot_len..];
     let row_len = sum.first_row.len() * slot_len;
 
     for &(left, right) in &sum.additions {
         let (earlier_rows, later_rows) = rows.split_at_mut(right * row_len);
         let totals = &mut earlier_rows[left * row_len..][..row_len];
-        for (total, addend) in totals.iter_mut().zip(&later_rows[..row_len]) {
-            *total += *addend;
-        }
+        format.add(totals, &later_rows[..row_len]);
     }
 }

@@ -5,6 +5,7 @@ pub(crate) mod combination;
 pub(crate) mod combine;
 pub(crate) mod cpu_scatter;
 pub(crate) mod element;
+pub(crate) mod format;
 pub(crate) mod lane_fold;
 pub(crate) mod lane_tree;
 pub(crate) mod scatter;

@@ -36,8 +36,11 @@ const MAGIC: [u8; 4] = *b"CHHS";
 const VERSION: u8 = 3;
 const NONCE_BYTES: usize = 32;
 const PROOF_BYTES: usize = 32;
-/// Set in the hello's transport byte for [`Protocol::Hierarchical`].
+/// Set in the hello's transport byte for every protocol but [`Protocol::Flat`].
 const HIERARCHICAL_FLAG: u8 = 0x80;
+/// Also set for [`Protocol::DeepPipeline`].
+const DEEP_PIPELINE_FLAG: u8 = 0x40;
+const PROTOCOL_FLAGS: u8 = HIERARCHICAL_FLAG | DEEP_PIPELINE_FLAG;
 
 type Nonce = [u8; NONCE_BYTES];
 type Proof = [u8; PROOF_BYTES];
@@ -83,6 +86,7 @@ impl RankIdentity {
         match self.protocol {
             Protocol::Flat => 0,
             Protocol::Hierarchical => HIERARCHICAL_FLAG,
+            Protocol::DeepPipeline => HIERARCHICAL_FLAG | DEEP_PIPELINE_FLAG,
         }
     }
 
@@ -498,11 +502,11 @@ fn hello_rejection_reason(identity: &RankIdentity, hello: &Hello) -> Option<Stri
     if !is_callback && channel.code() > streams {
         return Some(format!("a channel {}, expected at most {streams}", channel.code()));
     }
-    if (transport & HIERARCHICAL_FLAG) != identity.protocol_flag() {
+    if (transport & PROTOCOL_FLAGS) != identity.protocol_flag() {
         return Some(format!("a different protocol, expected {:?}", identity.protocol));
     }
     // Ranks with different transports would wait for each other in different calls.
-    if (transport & !HIERARCHICAL_FLAG) != identity.transport as u8 {
+    if (transport & !PROTOCOL_FLAGS) != identity.transport as u8 {
         return Some(format!("a different transport, expected {:?}", identity.transport));
     }
     None

@@ -9,6 +9,7 @@ use nix::poll::PollFlags;
 
 use crate::abort::AbortHandle;
 use crate::call::NumberedCall;
+use crate::communicator::Protocol;
 use crate::error::CollectiveError;
 use crate::meter::ByteMeter;
 use crate::spin::SpinBudget;
@@ -69,6 +70,8 @@ pub(crate) struct PeerMesh {
     pub world_size: u32,
     /// Each rank's host. Until the ranks have exchanged host names, each is on its own host.
     pub host_ids: Vec<u32>,
+    /// The group's protocol. The setup exchanges before it is set are the same in all of them.
+    pub protocol: Protocol,
     pub codec: FrameCodec,
     /// Indexed by rank. `None` for this rank, for peers that a sparse group has not used, and for
     /// all ranks once the group has failed.
@@ -116,6 +119,7 @@ impl PeerMesh {
             rank,
             world_size: links.len() as u32,
             host_ids: (0..links.len() as u32).collect(),
+            protocol: Protocol::Flat,
             codec,
             links,
             sparse: None,

@@ -11,12 +11,11 @@ use crate::call::ReduceOp;
 use crate::sums::combination::PartialCombiner;
 use crate::sums::element::Element;
 use crate::tcp::payload::{ExchangePayload, ExpectedLength, WriteSlices};
-use crate::tcp::schedule::{LEAD_SEGMENTS, PayloadPiece, PiecePosition, SegmentSchedule};
+use crate::tcp::schedule::{PayloadPiece, PiecePosition, SegmentSchedule};
 
-/// Number of segments whose partials are buffered, each in its own slot of the scratch buffer. A
-/// peer is at most [`LEAD_SEGMENTS`] ahead of the results it has received from this rank, and one
-/// more segment may be in flight.
-const SCRATCH_SLOTS: usize = LEAD_SEGMENTS + 1;
+/// Number of segments whose partials are buffered, each in its own slot of the scratch buffer. The
+/// partials of a peer that is further ahead wait in its socket.
+const SCRATCH_SLOTS: usize = 3;
 
 /// Where this rank's partials are.
 #[derive(Clone, Copy, Debug)]

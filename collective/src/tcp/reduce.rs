@@ -213,6 +213,7 @@ impl PeerMesh {
         output: (&mut [T], usize),
     ) -> CollectiveResult<()> {
         let ReductionMembers { local_index, plan: combiner, .. } = members;
+        let schedule = schedule.with_protocol(self.protocol);
         let mut receive_scratch = std::mem::take(&mut self.receive_scratch);
         let scratch = receive_scratch.elements(scratch_elements(&schedule, combiner));
 

@@ -7,14 +7,18 @@
 //! ```text
 //! partials 0, partials 1, partials 2, result 0, partials 3, result 1, …
 //! ```
-//! A segment's result is sent [`LEAD_SEGMENTS`] segments after its partials, which leaves time to
-//! compute the result. This cannot deadlock: a result needs only its segment's partials, which come
-//! earlier in every rank's payload.
+//! A segment's result is sent some segments after its partials. This *lead* keeps the link busy
+//! while the peers' partials are on their way. It cannot deadlock: a result needs only its
+//! segment's partials, which come earlier in every rank's payload.
 
 use std::ops::Range;
 
-/// Number of segments by which a rank's partials run ahead of its results.
-pub(crate) const LEAD_SEGMENTS: usize = 2;
+use crate::communicator::Protocol;
+
+/// The lead in segments, in the protocols before [`Protocol::DeepPipeline`].
+const SHORT_LEAD_SEGMENTS: usize = 2;
+/// The lead in bytes with [`Protocol::DeepPipeline`]. At 32 Gbit/s, a link carries this in 2 ms.
+const DEEP_LEAD_BYTES: usize = 8 << 20;
 /// Upper size limit of one partial of a segment.
 const MAX_SEGMENT_BYTES: usize = 256 << 10;
 /// Target size of all partials of a segment together, chosen to fit in the L2 cache.
@@ -52,6 +56,8 @@ pub(crate) struct SegmentSchedule<'a> {
     pub segment_len: usize,
     /// Number of segments in every chunk.
     pub segment_count: usize,
+    /// Number of segments by which a rank's partials run ahead of its results.
+    lead_segments: usize,
     /// True for all-reduce, false for reduce-scatter.
     sends_results: bool,
     element_bytes: usize,
@@ -70,7 +76,26 @@ impl<'a> SegmentSchedule<'a> {
             .clamp(MIN_SEGMENT_BYTES, MAX_SEGMENT_BYTES);
         let segment_len = (segment_bytes / element_bytes).min(max_chunk_len).max(1);
         let segment_count = max_chunk_len.div_ceil(segment_len);
-        Self { chunks, partial_counts, segment_len, segment_count, sends_results, element_bytes }
+        Self {
+            chunks,
+            partial_counts,
+            segment_len,
+            segment_count,
+            lead_segments: SHORT_LEAD_SEGMENTS,
+            sends_results,
+            element_bytes,
+        }
+    }
+
+    /// Sets the lead that `protocol` prescribes.
+    pub(crate) fn with_protocol(mut self, protocol: Protocol) -> Self {
+        if protocol == Protocol::DeepPipeline {
+            // The payloads to all peers share this rank's link.
+            let peers = self.chunks.len().saturating_sub(1).max(1);
+            let bytes_per_segment = peers * self.segment_len * self.element_bytes;
+            self.lead_segments = (DEEP_LEAD_BYTES / bytes_per_segment).max(SHORT_LEAD_SEGMENTS);
+        }
+        self
     }
 
     /// Returns the element range of one segment of a rank's chunk.
@@ -82,8 +107,8 @@ impl<'a> SegmentSchedule<'a> {
 
     /// Returns the size of the payload that rank `from` sends to rank `to`.
     pub(crate) fn payload_bytes(&self, from: usize, to: usize) -> usize {
-        // The last results trail the last partials by `LEAD_SEGMENTS`, so the payload ends there.
-        self.partials_offset(from, to, self.segment_count + LEAD_SEGMENTS)
+        // The last results trail the last partials by the lead, so the payload ends there.
+        self.partials_offset(from, to, self.segment_count + self.lead_segments)
     }
 
     /// Returns the byte offset in the payload at which a segment's partials start.
@@ -92,7 +117,7 @@ impl<'a> SegmentSchedule<'a> {
             (segment_count * self.segment_len).min(self.chunks[rank].len()) * self.element_bytes
         };
         let result_bytes = if self.sends_results {
-            prefix_bytes(from, segment.saturating_sub(LEAD_SEGMENTS))
+            prefix_bytes(from, segment.saturating_sub(self.lead_segments))
         } else {
             0
         };
@@ -103,7 +128,7 @@ impl<'a> SegmentSchedule<'a> {
     /// payload.
     pub(crate) fn locate(&self, from: usize, to: usize, offset: usize) -> PiecePosition {
         let mut low = 0;
-        let mut high = self.segment_count + LEAD_SEGMENTS;
+        let mut high = self.segment_count + self.lead_segments;
         while high - low > 1 {
             let middle = low.midpoint(high);
             if self.partials_offset(from, to, middle) <= offset {
@@ -124,7 +149,7 @@ impl<'a> SegmentSchedule<'a> {
             };
         }
 
-        let result_segment = low - LEAD_SEGMENTS;
+        let result_segment = low - self.lead_segments;
         let piece_bytes = self.segment_range(from, result_segment).len() * self.element_bytes;
         PiecePosition {
             piece: PayloadPiece::Result(result_segment),
@@ -141,13 +166,16 @@ mod tests {
 
     #[test]
     fn pieces_cover_the_payload_and_results_follow_their_partials() {
-        for len in [0, 1, 5, 20_000, 300_000, 1_000_003] {
+        let lens = [0, 1, 5, 20_000, 300_000, 1_000_003, 5_000_003];
+        let protocols = [Protocol::Hierarchical, Protocol::DeepPipeline];
+        for (len, protocol) in lens.into_iter().flat_map(|len| protocols.map(|it| (len, it))) {
             for (sends_results, partial_counts) in
                 [(false, [1, 3, 2]), (true, [1, 3, 2]), (true, [0, 3, 0])]
             {
                 let chunks = (0..3).map(|rank| chunk_range(len, 3, rank)).collect();
                 // Three ranks, with 4-byte elements.
-                let schedule = SegmentSchedule::new(chunks, &partial_counts, sends_results, 4);
+                let schedule = SegmentSchedule::new(chunks, &partial_counts, sends_results, 4)
+                    .with_protocol(protocol);
                 for (from, to) in [(0, 1), (1, 0), (2, 1)] {
                     let mut offset = 0;
                     let mut pieces = Vec::new();

@@ -26,7 +26,7 @@ pub(crate) const MAX_FULL_MESH_RANKS: u32 = 16;
 const DEADLINE_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 pub(crate) fn is_sparse(options: &GroupOptions) -> bool {
-    options.protocol == Protocol::Hierarchical && options.world_size > MAX_FULL_MESH_RANKS
+    options.protocol != Protocol::Flat && options.world_size > MAX_FULL_MESH_RANKS
 }
 
 /// Lists the peers that a rank connects to when its group forms. The relation is symmetric.

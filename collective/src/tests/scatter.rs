@@ -1,5 +1,7 @@
 //! Tests the reduce-scatter of lanes over shared memory, TCP, and both.
 
+use half::bf16;
+
 use super::results::{assert_bitwise_eq, rank_data, tree_reduce_all};
 use super::{HOSTS, TRANSPORT, run_group};
 use crate::{Communicator, LaneTree, ReduceOp, Subtree, Transport, scatter_lanes};
@@ -29,7 +31,15 @@ fn check_scatter(hosts: &'static str, shard_len: usize) {
         let values: Vec<Vec<f32>> =
             subtrees[rank].iter().map(|subtree| subtree_sum(*subtree, len)).collect();
         let partials: Vec<&[f32]> = values.iter().map(Vec::as_slice).collect();
-        let shards = scatter_lanes(&mut *group, &tree, &subtrees, &partials, shard_len).unwrap();
+        let shards = scatter_lanes(
+            &mut *group,
+            &tree,
+            &subtrees,
+            &partials,
+            shard_len,
+            crate::SumFormat::F32,
+        )
+        .unwrap();
         group.barrier().unwrap();
 
         let roots = tree.owned_subtrees(3..9);
@@ -46,6 +56,40 @@ fn scatters_have_the_bits_of_the_plain_tree_on_any_hosts() {
     for hosts in ["aaaa", "abcd", "aabb", "abab", "aabbbccccddddeeee"] {
         check_scatter(hosts, 0);
         check_scatter(hosts, 37);
+    }
+}
+
+#[test]
+fn bf16_scatters_round_every_addition_on_any_hosts() {
+    const SHARD_LEN: usize = 6;
+    let lane_value =
+        |lane: u32, index: usize| bf16::from_f32((lane as f32 * 7.3 + index as f32).sin());
+
+    for hosts in ["aaaa", "abcd", "aabb"] {
+        HOSTS.set(hosts);
+        run_group(4, move |rank, group| {
+            let tree = LaneTree::new(4);
+            let mut words = vec![0f32; 4 * SHARD_LEN];
+            let values: &mut [bf16] = bytemuck::cast_slice_mut(&mut words);
+            values.iter_mut().enumerate().for_each(|(index, it)| *it = lane_value(rank, index));
+
+            let subtrees = tree.subtrees_by_rank(4);
+            let format = crate::SumFormat::Bf16Pairs;
+            let shards = scatter_lanes(&mut *group, &tree, &subtrees, &[&words], SHARD_LEN, format);
+            group.barrier().unwrap();
+
+            let first_index = rank as usize * 2 * SHARD_LEN;
+            let expected = (first_index..first_index + 2 * SHARD_LEN).map(|index| {
+                let [a, b, c, d] = [0, 1, 2, 3].map(|lane| lane_value(lane, index));
+                (a + b) + (c + d)
+            });
+            let shard = &shards.unwrap()[0];
+            assert_eq!(
+                bytemuck::cast_slice::<f32, bf16>(shard),
+                Vec::from_iter(expected),
+                "{hosts}"
+            );
+        });
     }
 }
 

@@ -71,8 +71,14 @@ fn a_scatter_of_part_of_the_tree_returns_a_shard_for_each_subtree() {
 
             let cpu_group = &mut member.cpu_group;
             let partials: Vec<&[f32]> = values.iter().map(Vec::as_slice).collect();
-            let on_cpu =
-                collective::scatter_lanes(cpu_group, &tree, &subtrees, &partials, SHARD_LEN);
+            let on_cpu = collective::scatter_lanes(
+                cpu_group,
+                &tree,
+                &subtrees,
+                &partials,
+                SHARD_LEN,
+                collective::SumFormat::F32,
+            );
             assert_eq!(on_cpu.unwrap(), expected);
             nccl.confirm(cpu_group).unwrap();
         });
@@ -94,6 +100,7 @@ fn a_long_scatter_on_cpus_is_reduced_in_pieces() {
             &subtrees,
             &partials,
             SHARD_LEN,
+            collective::SumFormat::F32,
         );
 
         let own_values = &values[member.rank as usize * SHARD_LEN..][..SHARD_LEN];

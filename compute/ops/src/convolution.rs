@@ -15,6 +15,7 @@ use crate::fused::{FusedOp, apply_op, as_slice, from_vec, op_input};
 use crate::gpu::{self, convolution::MAX_PATCH_VALUES};
 use crate::matmul::{BLOCK_DEPTH, Matrix, multiply_into, task_size};
 use crate::parallel::{add_partial_sums, build_in_chunks, rows_per_chunk, uninitialized_vec};
+use crate::stack::Stack;
 
 /// The weight gradient is summed in blocks of `BLOCK_DEPTH` pixels. This is the approximate limit
 /// on the blocks per task, chosen so that they stay in the CPU cache.
@@ -301,8 +302,13 @@ impl ConvolutionShape {
 /// Convolves `x`, which holds `batch · height · width · channels` elements in any matrix shape.
 /// `weight` is a flattened `[kernel_size, kernel_size, channels, out_channels]`. The result is
 /// `[batch · output height · output width, out_channels]`.
-pub fn convolution(x: Tensor<2>, weight: Tensor<1>, sizes: ConvolutionShape) -> Tensor<2> {
-    convolve(x, weight, sizes, ImageLayout::ChannelsLast, MAX_PATCH_VALUES)
+pub fn convolution(
+    x: Tensor<2>,
+    weight: Tensor<1>,
+    sizes: ConvolutionShape,
+    stack: Stack,
+) -> Tensor<2> {
+    convolve(x, weight, sizes, ImageLayout::ChannelsLast, MAX_PATCH_VALUES, stack)
 }
 
 /// Like `convolution`, for `x` in the `[batch, channels, height, width]` layout that datasets
@@ -311,8 +317,9 @@ pub fn convolution_channels_first(
     x: Tensor<2>,
     weight: Tensor<1>,
     sizes: ConvolutionShape,
+    stack: Stack,
 ) -> Tensor<2> {
-    convolve(x, weight, sizes, ImageLayout::ChannelsFirst, MAX_PATCH_VALUES)
+    convolve(x, weight, sizes, ImageLayout::ChannelsFirst, MAX_PATCH_VALUES, stack)
 }
 
 /// Runs the convolution on the inputs' device. A GPU materializes about `max_patch_values` patch
@@ -323,6 +330,7 @@ pub(crate) fn convolve(
     sizes: ConvolutionShape,
     layout: ImageLayout,
     max_patch_values: usize,
+    stack: Stack,
 ) -> Tensor<2> {
     let weight = op_input(weight);
     if let Some(gpu) = weight.gpu().or_else(|| op_input(x.clone()).gpu()) {
@@ -338,10 +346,16 @@ pub(crate) fn convolve(
             .swap_dims(1, 2)
             .reshape([batch * pixels, channels]);
     }
-    apply_op(sizes, [op_input(x), weight])
+    apply_op(Convolution { sizes, stack }, [op_input(x), weight])
 }
 
-impl FusedOp<2> for ConvolutionShape {
+#[derive(Clone, Debug)]
+struct Convolution {
+    sizes: ConvolutionShape,
+    stack: Stack,
+}
+
+impl FusedOp<2> for Convolution {
     /// Input and weight.
     type Saved = [FlexTensor; 2];
 
@@ -351,17 +365,17 @@ impl FusedOp<2> for ConvolutionShape {
         _save_for_backward: bool,
     ) -> (FlexTensor, Self::Saved) {
         let [x, weight] = inputs.each_ref().map(as_slice);
-        let (height, width) = self.output_size();
-        let weight = Matrix::dense(weight, self.out_channels);
-        let out = self.map_image_chunks(
+        let (height, width) = self.sizes.output_size();
+        let weight = Matrix::dense(weight, self.sizes.out_channels);
+        let out = self.sizes.map_image_chunks(
             x,
-            [height * width, self.out_channels],
+            [height * width, self.sizes.out_channels],
             |chunk, x, out, threads| {
-                let rows = out.chunks_mut(self.out_channels).collect();
+                let rows = out.chunks_mut(self.sizes.out_channels).collect();
                 multiply_into(&chunk.patches(&chunk.pad(x)), &weight, None, rows, threads);
             },
         );
-        (from_vec(out, &[self.output_rows(), self.out_channels]), inputs.clone())
+        (from_vec(out, &[self.sizes.output_rows(), self.sizes.out_channels]), inputs.clone())
     }
 
     fn backward(
@@ -374,13 +388,17 @@ impl FusedOp<2> for ConvolutionShape {
         let gradient = as_slice(&gradient);
 
         let d_x = || {
-            let sizes = [self.height * self.width, self.channels];
-            self.map_image_chunks(gradient, sizes, |chunk, gradient, out, threads| {
+            let sizes = [self.sizes.height * self.sizes.width, self.sizes.channels];
+            self.sizes.map_image_chunks(gradient, sizes, |chunk, gradient, out, threads| {
                 chunk.input_gradient(gradient, weight, out, threads);
             })
         };
         let d_weight = || {
-            let d_weight = self.weight_gradient(x, gradient);
+            let Self { sizes, stack } = *self;
+            let sizes = ConvolutionShape { batch: stack.part_len(sizes.batch), ..sizes };
+            let d_weight = stack.sum(|microbatch| {
+                sizes.weight_gradient(stack.part(microbatch, x), stack.part(microbatch, gradient))
+            });
             let length = d_weight.len();
             from_vec(d_weight, &[length])
         };

@@ -11,12 +11,13 @@ use crate::flat::FlatBuffer;
 use crate::fused::{FusedOp, apply_op, as_mut_slice, as_slice, from_vec, op_input};
 use crate::gpu;
 use crate::parallel::{map_row_chunks, rows_per_chunk};
+use crate::stack::Stack;
 use crate::tensor::{class_ids, with_slice};
 use crate::tensor_group::TensorGroup;
 use crate::vector::{exp, maximum, sum_by};
 use crate::vectorized;
 
-/// Returns the sum over rows of −log softmax(logits)\[target\] with shape `[1]`, and the number of
+/// Returns each microbatch's sum over rows of −log softmax(logits)\[target\], and its number of
 /// rows whose argmax is the target (ties go to the first class). Both stay on the device.
 ///
 /// `logits` is `[rows, classes]`, or this rank's shard of the classes. `targets` is `[rows]`, with
@@ -25,6 +26,7 @@ pub fn cross_entropy(
     logits: Tensor<2>,
     targets: &Tensor<1, Int>,
     group: &TensorGroup,
+    stack: Stack,
 ) -> (Tensor<1>, FlatBuffer) {
     let [_, classes] = logits.dims();
     let targets = class_ids(targets);
@@ -45,16 +47,24 @@ pub fn cross_entropy(
             .collect()
     });
 
-    let (row_maxima, correct_count) =
-        reduce_maxima(local_maxima.as_flattened(), &targets, classes, group);
+    let mut row_maxima = Vec::new();
+    let mut correct_counts = Vec::new();
+    for microbatch in 0..stack.microbatches() {
+        let local_maxima = stack.part(microbatch, &local_maxima).as_flattened();
+        let (maxima, correct_count) =
+            reduce_maxima(local_maxima, stack.part(microbatch, &targets), classes, group);
+        row_maxima.extend(maxima);
+        correct_counts.push(correct_count as f32);
+    }
+
     let rows = targets
         .into_iter()
         .map(|target| group.local_index(target, classes))
         .zip(row_maxima)
         .collect();
     (
-        apply_op(CrossEntropy { rows, group: group.clone() }, [op_input(logits)]),
-        vec![correct_count as f32].into(),
+        apply_op(CrossEntropy { rows, group: group.clone(), stack }, [op_input(logits)]),
+        correct_counts.into(),
     )
 }
 
@@ -87,6 +97,7 @@ struct CrossEntropy {
     /// For each row, the target's local index if its class is on this rank, and the largest logit.
     rows: Arc<[(Option<usize>, f32)]>,
     group: TensorGroup,
+    stack: Stack,
 }
 
 impl FusedOp<1> for CrossEntropy {
@@ -120,9 +131,10 @@ impl FusedOp<1> for CrossEntropy {
 
         // Each row is [sum of exponentials, target logit minus the maximum].
         let loss = |row: &[f32]| libm::log(row[0].into()) - f64::from(row[1]);
-        let sum: f64 = global_sums.chunks_exact(2).map(loss).sum();
+        let microbatches = global_sums.chunks(self.stack.part_len(global_sums.len()));
+        let losses = microbatches.map(|rows| rows.chunks_exact(2).map(loss).sum::<f64>() as f32);
         let exp_sums = global_sums.iter().step_by(2).copied().collect();
-        (from_vec(vec![sum as f32], &[1]), (logits.clone(), exp_sums))
+        (from_vec(losses.collect(), &[self.stack.microbatches()]), (logits.clone(), exp_sums))
     }
 
     fn backward(
@@ -131,11 +143,14 @@ impl FusedOp<1> for CrossEntropy {
         gradient: FlexTensor,
         _: [bool; 1],
     ) -> [Option<FlexTensor>; 1] {
-        let factor = as_slice(&gradient)[0];
+        let factors = as_slice(&gradient);
+        let microbatch_rows = self.stack.part_len(self.rows.len());
         let classes = logits.layout().shape()[1];
         map_row_chunks(as_mut_slice(&mut logits), classes, |first_row, rows| {
             vectorized!(for (index, row) in (first_row..).zip(rows.chunks_exact_mut(classes)) {
-                let ((target, max), scale) = (self.rows[index], factor / exp_sums[index]);
+                let (target, max) = self.rows[index];
+                let factor = factors[index / microbatch_rows];
+                let scale = factor / exp_sums[index];
                 for x in &mut *row {
                     *x = exp(*x - max) * scale;
                 }

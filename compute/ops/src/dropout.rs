@@ -5,26 +5,36 @@
 use burn::tensor::{Tensor, TensorData};
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::{Rng, SeedableRng};
+use rayon::prelude::*;
 
 use crate::fused::{apply_op, op_input};
 use crate::mode::{Mode, StepKey};
+use crate::stack::Stack;
 use crate::{gpu, random};
 
 /// Zeroes elements with probability `rate` and scales the others by 1 / (1 − rate), in training
-/// only. `layer_name` must be unique within the model.
-pub fn dropout(x: Tensor<2>, rate: f32, layer_name: &str, mode: Mode) -> Tensor<2> {
+/// only. `layer_name` must be unique within the model. `mode` is that of the first microbatch.
+pub fn dropout(x: Tensor<2>, rate: f32, layer_name: &str, mode: Mode, stack: Stack) -> Tensor<2> {
     let Mode::Train(key) = mode else { return x };
     if rate <= 0.0 {
         return x;
     }
 
-    let mask = DropoutMask::new(rate, layer_name, key);
-    let shape = x.dims();
     if let Some(gpu) = op_input(x.clone()).gpu() {
+        let mask = DropoutMask::new(rate, layer_name, key);
         return apply_op(gpu::dropout::GpuDropout { gpu, mask }, [op_input(x)]);
     }
 
-    let mask = TensorData::new(mask.factors(shape[0] * shape[1]), shape);
+    let shape = x.dims();
+    let microbatch_len = stack.part_len(shape[0] * shape[1]);
+    let microbatch_factors = |index: usize| {
+        let key = StepKey { microbatch: key.microbatch + index as u64, ..key };
+        DropoutMask::new(rate, layer_name, key).factors(microbatch_len)
+    };
+    let factors: Vec<Vec<f32>> =
+        (0..stack.microbatches()).into_par_iter().map(microbatch_factors).collect();
+
+    let mask = TensorData::new(factors.concat(), shape);
     // Use the device of `x`, whether or not it tracks gradients.
     let mask = Tensor::<2>::from_data(mask, &x.device());
     x * mask

@@ -17,9 +17,12 @@ use rayon::prelude::*;
 use crate::device::Device;
 use crate::fused::{as_mut_slice, as_slice, contiguous, from_vec};
 use crate::gpu::{self, GpuValues};
+use crate::parallel::build_in_chunks;
+use crate::vector::{pack_bf16_pair, round_to_bf16};
+use crate::vectorized;
 
-/// Elements that one thread adds at a time.
-const ADD_CHUNK_LEN: usize = 1 << 16;
+/// Elements that one thread adds or converts at a time.
+const CHUNK_LEN: usize = 1 << 16;
 
 /// A flat buffer of 32-bit floats on some device.
 #[derive(Clone, Debug, Default)]
@@ -173,15 +176,28 @@ impl FlatBuffer {
 
     /// Rounds the values to bf16, which halves the memory used on a GPU.
     #[must_use]
-    pub fn round_to_bf16(self, device: &Device) -> Self {
+    pub fn round_to_bf16(mut self, device: &Device) -> Self {
         if let Storage::Device(values) = self.0 {
             return Self::from_gpu_values(values.into_bf16().into());
         }
 
-        let bf16_values: Vec<bf16> = self.read().par_iter().map(|x| bf16::from_f32(*x)).collect();
-        match device {
-            Device::Cpu => bf16_values.into_iter().map(bf16::to_f32).collect::<Vec<_>>().into(),
-            Device::Gpu(gpu) => Self::from_gpu_values(gpu.upload(&bf16_values).into()),
+        if let Device::Gpu(gpu) = device {
+            let values: Vec<bf16> = self.read().par_iter().map(|x| bf16::from_f32(*x)).collect();
+            return Self::from_gpu_values(gpu.upload(&values).into());
+        }
+
+        self.host_slice_mut().par_chunks_mut(CHUNK_LEN).for_each(|values| {
+            vectorized!(values.iter_mut().for_each(|value| *value = round_to_bf16(*value)));
+        });
+        self
+    }
+
+    /// Stores the values as f32, if a GPU holds them as bf16.
+    #[must_use]
+    pub fn into_f32(self) -> Self {
+        match self.gpu() {
+            Some(gpu) => self.into_gpu_buffer(gpu).into(),
+            None => self,
         }
     }
 
@@ -197,9 +213,14 @@ impl FlatBuffer {
             return values.clone().into_bf16().cast::<f32>().into();
         }
 
-        let bits = |value: f32| u32::from(bf16::from_f32(value).to_bits());
-        let pack = |pair: &[f32]| f32::from_bits(bits(pair[0]) | (bits(pair[1]) << 16));
-        let words: Vec<f32> = self.read().par_chunks_exact(2).map(pack).collect();
+        let values = self.read();
+        let (pairs, _) = values.as_chunks::<2>();
+        let (words, _) = build_in_chunks(pairs.len(), CHUNK_LEN, |index, words| {
+            let pairs = &pairs[index * CHUNK_LEN..];
+            vectorized!(for (word, &[low, high]) in words.iter_mut().zip(pairs) {
+                *word = pack_bf16_pair(low, high);
+            });
+        });
         words.into()
     }
 
@@ -210,10 +231,15 @@ impl FlatBuffer {
             return Self::from_gpu_values(words.cast::<bf16>().into());
         }
 
-        let unpack =
-            |word: &f32| [word.to_bits() << 16, word.to_bits() & 0xffff_0000].map(f32::from_bits);
-        let pairs: Vec<[f32; 2]> = self.read().par_iter().map(unpack).collect();
-        pairs.into_flattened().into()
+        let words = self.read();
+        let (values, _) = build_in_chunks(2 * words.len(), 2 * CHUNK_LEN, |index, values| {
+            let (pairs, _) = values.as_chunks_mut::<2>();
+            vectorized!(for (pair, word) in pairs.iter_mut().zip(&words[index * CHUNK_LEN..]) {
+                let bits = word.to_bits();
+                *pair = [f32::from_bits(bits << 16), f32::from_bits(bits & 0xffff_0000)];
+            });
+        });
+        values.into()
     }
 
     /// Adds a bf16 copy for matmuls, if the buffer's GPU computes in bf16. The optimiser keeps the
@@ -313,7 +339,7 @@ impl FlatBuffer {
 
         let sums = self.host_slice_mut();
         let values = other.read();
-        let chunks = sums.par_chunks_mut(ADD_CHUNK_LEN).zip(values.par_chunks(ADD_CHUNK_LEN));
+        let chunks = sums.par_chunks_mut(CHUNK_LEN).zip(values.par_chunks(CHUNK_LEN));
         chunks.for_each(|(sums, values)| {
             sums.iter_mut().zip(values).for_each(|(sum, value)| *sum += *value);
         });

@@ -9,6 +9,7 @@ use rayon::prelude::*;
 use crate::fused::{FusedOp, OpInput, apply_op, as_mut_slice, as_slice, from_vec, op_input};
 use crate::gpu;
 use crate::parallel::{add_partial_sums, build_rows, rows_per_chunk, uninitialized_vec};
+use crate::stack::Stack;
 use crate::vector::add_rows;
 use crate::vectorized;
 
@@ -38,20 +39,28 @@ pub fn group_norm(
     bias: Tensor<1>,
     shortcut: Option<Tensor<2>>,
     sizes: GroupNormShape,
+    stack: Stack,
 ) -> Tensor<2> {
+    let norm = GroupNorm { sizes, stack };
     match shortcut {
-        None => normalise(sizes, [op_input(x), op_input(weight), op_input(bias)]),
+        None => normalise(norm, [op_input(x), op_input(weight), op_input(bias)]),
         Some(shortcut) => {
-            normalise(sizes, [op_input(x), op_input(weight), op_input(bias), op_input(shortcut)])
+            normalise(norm, [op_input(x), op_input(weight), op_input(bias), op_input(shortcut)])
         }
     }
 }
 
-fn normalise<const N: usize>(sizes: GroupNormShape, inputs: [OpInput; N]) -> Tensor<2> {
+fn normalise<const N: usize>(norm: GroupNorm, inputs: [OpInput; N]) -> Tensor<2> {
     match inputs.iter().find_map(OpInput::gpu) {
-        Some(gpu) => apply_op(gpu::group_norm::GpuGroupNorm { gpu, sizes }, inputs),
-        None => apply_op(sizes, inputs),
+        Some(gpu) => apply_op(gpu::group_norm::GpuGroupNorm { gpu, sizes: norm.sizes }, inputs),
+        None => apply_op(norm, inputs),
     }
+}
+
+#[derive(Clone, Debug)]
+struct GroupNorm {
+    sizes: GroupNormShape,
+    stack: Stack,
 }
 
 #[derive(Clone, Debug)]
@@ -104,7 +113,7 @@ impl GroupNormShape {
 }
 
 /// The inputs are `x`, the weight, the bias and an optional shortcut.
-impl<const N: usize> FusedOp<N> for GroupNormShape {
+impl<const N: usize> FusedOp<N> for GroupNorm {
     type Saved = GroupNormState;
 
     fn forward(
@@ -115,13 +124,14 @@ impl<const N: usize> FusedOp<N> for GroupNormShape {
         let x = &inputs[0];
         let weight = &inputs[1];
         let shortcut = inputs.get(3).map(as_slice);
-        let channels = self.channels;
-        let image_len = self.pixels * self.channels;
+        let sizes = self.sizes;
+        let channels = sizes.channels;
+        let image_len = sizes.pixels * sizes.channels;
         let source = as_slice(x);
         let weights = as_slice(weight);
         let biases = as_slice(&inputs[2]);
-        let zeros = self.tile_channels(|_| 0.0);
-        let shift = self.tile_channels(|c| biases[c]);
+        let zeros = sizes.tile_channels(|_| 0.0);
+        let shift = sizes.tile_channels(|c| biases[c]);
 
         let (out, statistics) =
             build_rows(source.len() / image_len, image_len, |first_image, out| {
@@ -140,13 +150,13 @@ impl<const N: usize> FusedOp<N> for GroupNormShape {
                         .zip(source.chunks_exact(image_len).skip(first_image))
                     {
                         let means =
-                            self.group_means(self.sum_per_channel([x, &zeros, x], |x, _| x));
-                        let mean = self.tile_channels(|c| means[c]);
+                            sizes.group_means(sizes.sum_per_channel([x, &zeros, x], |x, _| x));
+                        let mean = sizes.tile_channels(|c| means[c]);
                         let mut inverse_std =
-                            self.group_means(self.sum_per_channel([x, &mean, x], |x, _| x * x));
+                            sizes.group_means(sizes.sum_per_channel([x, &mean, x], |x, _| x * x));
                         inverse_std.iter_mut().for_each(|s| *s = 1.0 / (*s + EPSILON).sqrt());
 
-                        let scale = self.tile_channels(|c| inverse_std[c] * weights[c]);
+                        let scale = sizes.tile_channels(|c| inverse_std[c] * weights[c]);
                         for (y, x) in y.chunks_mut(mean.len()).zip(x.chunks(mean.len())) {
                             let constants = mean.iter().zip(&scale).zip(&shift);
                             for ((y, x), ((mean, scale), shift)) in
@@ -180,45 +190,42 @@ impl<const N: usize> FusedOp<N> for GroupNormShape {
         mut gradient: FlexTensor,
         _needs_gradient: [bool; N],
     ) -> [Option<FlexTensor>; N] {
-        let channels = self.channels;
-        let image_len = self.pixels * self.channels;
+        let sizes = self.sizes;
+        let channels = sizes.channels;
+        let image_len = sizes.pixels * sizes.channels;
         let weights = as_slice(&saved.weight);
         let source = as_slice(&saved.x);
         let output = as_slice(&saved.output);
         let mut dx = uninitialized_vec(source.len());
         let images_per_task = rows_per_chunk(image_len);
 
-        let tasks = dx.par_chunks_mut(images_per_task * image_len);
-        let tasks = tasks
-            .zip(as_mut_slice(&mut gradient).par_chunks_mut(images_per_task * image_len))
-            .enumerate();
-        let partial_gradients = tasks.map(|(task_index, (dx, dy))| {
+        let backward_images = |first_image: usize, dx: &mut [f32], dy: &mut [f32]| {
             // The weight gradients, followed by the bias gradients.
             let mut gradients = vec![0f32; 2 * channels];
             let (dw, db) = gradients.split_at_mut(channels);
             vectorized!({
                 let pairs = dx.chunks_exact_mut(image_len).zip(dy.chunks_exact_mut(image_len));
-                for (index, (dx, dy)) in (task_index * images_per_task..).zip(pairs) {
+                for (index, (dx, dy)) in (first_image..).zip(pairs) {
                     let [x, y] =
                         [source, output].map(|buffer| &buffer[index * image_len..][..image_len]);
                     for (d, &y) in dy.iter_mut().zip(y) {
                         *d = if y > 0.0 { *d } else { 0.0 };
                     }
                     let [means, inverse_std] = &saved.statistics[index];
-                    let mean = self.tile_channels(|c| means[c]);
-                    let mut sums = self.sum_per_channel([x, &mean, dy], |_, dy| dy);
-                    let mut products = self.sum_per_channel([x, &mean, dy], |x, dy| x * dy);
+                    let mean = sizes.tile_channels(|c| means[c]);
+                    let mut sums = sizes.sum_per_channel([x, &mean, dy], |_, dy| dy);
+                    let mut products = sizes.sum_per_channel([x, &mean, dy], |x, dy| x * dy);
                     for c in 0..channels {
                         db[c] += sums[c];
                         dw[c] += products[c] * inverse_std[c];
                         sums[c] *= weights[c];
                         products[c] *= inverse_std[c] * weights[c];
                     }
-                    let (sums, products) = (self.group_means(sums), self.group_means(products));
-                    let scale = self.tile_channels(|c| inverse_std[c] * weights[c]);
-                    let shift = self.tile_channels(|c| inverse_std[c] * sums[c]);
+                    let (sums, products) = (sizes.group_means(sums), sizes.group_means(products));
+                    let scale = sizes.tile_channels(|c| inverse_std[c] * weights[c]);
+                    let shift = sizes.tile_channels(|c| inverse_std[c] * sums[c]);
                     let slope =
-                        self.tile_channels(|c| inverse_std[c] * inverse_std[c] * products[c]);
+                        sizes.tile_channels(|c| inverse_std[c] * inverse_std[c] * products[c]);
                     let chunks = x.chunks(mean.len()).zip(dy.chunks(mean.len()));
                     for (dx, (x, dy)) in dx.chunks_mut(mean.len()).zip(chunks) {
                         let constants = mean.iter().zip(&scale).zip(&shift).zip(&slope);
@@ -231,9 +238,23 @@ impl<const N: usize> FusedOp<N> for GroupNormShape {
                 }
             });
             gradients
-        });
+        };
 
-        let mut dw = add_partial_sums(partial_gradients.collect());
+        let task_len = images_per_task * image_len;
+        let microbatch_len = self.stack.part_len(source.len());
+        let output_gradients = as_mut_slice(&mut gradient).par_chunks_mut(microbatch_len);
+        let microbatches = dx.par_chunks_mut(microbatch_len).zip(output_gradients);
+        let microbatch_sums = microbatches.enumerate().map(|(microbatch, (dx, dy))| {
+            let first_image = microbatch * microbatch_len / image_len;
+            let tasks = dx.par_chunks_mut(task_len).zip(dy.par_chunks_mut(task_len)).enumerate();
+            let sums = tasks.map(|(task, (dx, dy))| {
+                backward_images(first_image + task * images_per_task, dx, dy)
+            });
+            add_partial_sums(sums.collect())
+        });
+        let microbatch_sums: Vec<Vec<f32>> = microbatch_sums.collect();
+
+        let mut dw = self.stack.sum(|microbatch| microbatch_sums[microbatch].clone());
         let db = dw.split_off(channels);
         let shape = [source.len() / channels, channels];
         // The ReLU mask was applied to `gradient` in place, which makes it the shortcut's gradient.

@@ -9,6 +9,7 @@ use crate::flat::FlatBuffer;
 use crate::fused::{FusedOp, OpInput, apply_op, op_input};
 use crate::gpu;
 use crate::norm::Norm;
+use crate::stack::Stack;
 use crate::tensor_group::TensorGroup;
 
 /// Normalises the queries and keys in `qkv`, which is laid out as for
@@ -20,6 +21,7 @@ pub fn head_norms(
     [query_weight, key_weight]: [Tensor<1>; 2],
     epsilon: f32,
     group: &TensorGroup,
+    stack: Stack,
 ) -> Tensor<2> {
     let inputs = [op_input(qkv), op_input(query_weight), op_input(key_weight)];
     let group = group.clone();
@@ -29,7 +31,7 @@ pub fn head_norms(
             apply_op(HeadNorms { norm, heads, group }, inputs)
         }
         None => apply_op(
-            HeadNorms { norm: Norm { subtract_mean: false, epsilon }, heads, group },
+            HeadNorms { norm: Norm { subtract_mean: false, epsilon, stack }, heads, group },
             inputs,
         ),
     }

@@ -6,9 +6,10 @@ use rayon::prelude::*;
 
 use crate::fused::{FusedOp, OpInput, apply_op, as_mut_slice, as_slice, from_vec, op_input};
 use crate::gpu;
-use crate::matmul::{Matrix, is_bf16_enabled, product};
+use crate::matmul::{Matrix, is_bf16_enabled, product, stacked_product};
 use crate::parallel::{column_sums, map_row_chunks, rows_per_chunk, uninitialized_vec};
 use crate::row::{self, multiply_few_rows};
+use crate::stack::Stack;
 use crate::vector::{add_rows, exp};
 use crate::vectorized;
 
@@ -31,8 +32,9 @@ pub fn linear(
     weight: Tensor<1>,
     bias: Option<Tensor<1>>,
     activation: Activation,
+    stack: Stack,
 ) -> Tensor<2> {
-    let op = Linear { activation, is_transposed: false };
+    let op = Linear { activation, is_transposed: false, stack };
     let input_shape = x.dims();
     let weight_len = weight.dims()[0];
     match bias {
@@ -46,7 +48,7 @@ pub fn linear(
 /// Computes `x · weightᵀ`, where `weight` is a flattened `[outputs, inputs]`, like an embedding
 /// table.
 pub fn linear_transposed(x: Tensor<2>, weight: Tensor<1>) -> Tensor<2> {
-    let op = Linear { activation: Activation::None, is_transposed: true };
+    let op = Linear { activation: Activation::None, is_transposed: true, stack: Stack::SINGLE };
     op.run(x.dims(), weight.dims()[0], [op_input(x), op_input(weight)])
 }
 
@@ -55,6 +57,7 @@ struct Linear {
     activation: Activation,
     /// Whether the weight holds `[outputs, inputs]`.
     is_transposed: bool,
+    stack: Stack,
 }
 
 #[derive(Clone, Debug)]
@@ -146,7 +149,7 @@ impl Linear {
         weight_len: usize,
         inputs: [OpInput; N],
     ) -> Tensor<2> {
-        let Self { activation, is_transposed } = self;
+        let Self { activation, is_transposed, .. } = self;
         match inputs.iter().find_map(OpInput::gpu) {
             Some(gpu) => {
                 let op = gpu::linear::GpuLinear::new(
@@ -189,8 +192,12 @@ impl<const N: usize> FusedOp<N> for Linear {
         let output_width = as_slice(weight).len() / input_width;
 
         let mut out;
-        if rows <= row::MAX_ROWS && !is_bf16_enabled() {
-            out = multiply_few_rows(as_slice(x), input_width, as_slice(weight), self.is_transposed);
+        // A microbatch uses the same kernel whether or not it is stacked.
+        if self.stack.part_len(rows) <= row::MAX_ROWS && !is_bf16_enabled() {
+            let multiply =
+                |x| multiply_few_rows(x, input_width, as_slice(weight), self.is_transposed);
+            let row_groups = as_slice(x).chunks(row::MAX_ROWS * input_width);
+            out = row_groups.map(multiply).collect::<Vec<_>>().concat();
             if let Some(bias) = bias {
                 out.chunks_exact_mut(output_width).for_each(|row| add_rows(row, bias));
             }
@@ -224,12 +231,17 @@ impl<const N: usize> FusedOp<N> for Linear {
                 }
                 1 => {
                     let product = match self.is_transposed {
-                        true => product(&gradient.clone().transposed(), &x, None),
-                        false => product(&x.clone().transposed(), &gradient, None),
+                        true => stacked_product(&gradient.clone().transposed(), &x, self.stack),
+                        false => stacked_product(&x.clone().transposed(), &gradient, self.stack),
                     };
                     from_vec(product, &[input_width * output_width])
                 }
-                _ => from_vec(column_sums(gradient.values(), output_width), &[output_width]),
+                _ => {
+                    let sums = self.stack.sum(|microbatch| {
+                        column_sums(self.stack.part(microbatch, gradient.values()), output_width)
+                    });
+                    from_vec(sums, &[output_width])
+                }
             })
         })
     }

@@ -18,6 +18,7 @@ use crate::matmul::{Addend, Matrix, RightOperand, product};
 use crate::matrices::{lent_node, lent_values};
 use crate::mode::Mode;
 use crate::parallel::uninitialized_vec;
+use crate::stack::Stack;
 
 /// Rows per task in `project_up`.
 const ROWS_PER_TASK: usize = 48;
@@ -57,16 +58,21 @@ impl LoraPair {
 
 /// Computes [`linear`] with up to three LoRA updates added before the activation. With at least one
 /// update, the weight and bias are frozen and get no gradient.
+///
+/// # Panics
+/// If there are updates and several microbatches.
 pub fn lora_linear(
     x: Tensor<2>,
     weight: Tensor<1>,
     bias: Option<Tensor<1>>,
     activation: Activation,
     pairs: Vec<LoraPair>,
+    stack: Stack,
 ) -> Tensor<2> {
     if pairs.is_empty() {
-        return linear(x, weight, bias, activation);
+        return linear(x, weight, bias, activation, stack);
     }
+    assert_eq!(stack.microbatches(), 1, "a layer with adapters is not stacked");
 
     let frozen_matrix = match lent_node(&weight) {
         Some(node) => FrozenMatrix::Lent(node),
@@ -78,7 +84,8 @@ pub fn lora_linear(
             FrozenMatrix::Lent(_) => weight,
             FrozenMatrix::Owned(values) => values.into_tensor(),
         };
-        let sums = linear(x.clone(), weight, bias.map(FlatBuffer::into_tensor), Activation::None);
+        let sums =
+            linear(x.clone(), weight, bias.map(FlatBuffer::into_tensor), Activation::None, stack);
         return gpu::low_rank::apply_lora_updates(gpu, x, sums, activation, pairs);
     }
 

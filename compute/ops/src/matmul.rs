@@ -17,6 +17,7 @@ mod amx;
 mod kernel;
 mod panels;
 mod right_operand;
+mod stacked;
 mod tile;
 
 use std::borrow::Cow;
@@ -27,6 +28,7 @@ use rayon::prelude::*;
 
 use self::kernel::panel_width;
 pub use self::right_operand::{Addend, RightOperand};
+pub(crate) use self::stacked::stacked_product;
 use crate::parallel::uninitialized_vec;
 
 /// The number of products in a partial sum before it is added to the output. Changing this value

@@ -3,10 +3,12 @@
 
 use burn::backend::flex::FlexTensor;
 use burn::tensor::Tensor;
+use rayon::prelude::*;
 
 use crate::fused::{FusedOp, OpInput, apply_op, as_slice, from_vec, op_input};
 use crate::gpu;
-use crate::parallel::{add_partial_sums, build_in_chunks, build_rows, rows_per_chunk};
+use crate::parallel::{add_partial_sums, build_rows, rows_per_chunk, uninitialized_vec};
+use crate::stack::Stack;
 use crate::vector::{add_rows, sum_by, sum_pairs_by};
 use crate::vectorized;
 
@@ -18,8 +20,8 @@ const MIN_ROWS_PER_CHUNK: usize = 32;
 
 /// Normalises every row of `x` `[rows, width]`, then scales and shifts it; `weight` and `bias` are
 /// `[width]`.
-pub fn layer_norm(x: Tensor<2>, weight: Tensor<1>, bias: Tensor<1>) -> Tensor<2> {
-    Norm { subtract_mean: true, epsilon: EPSILON }.run([
+pub fn layer_norm(x: Tensor<2>, weight: Tensor<1>, bias: Tensor<1>, stack: Stack) -> Tensor<2> {
+    Norm { subtract_mean: true, epsilon: EPSILON, stack }.run([
         op_input(x),
         op_input(weight),
         op_input(bias),
@@ -28,8 +30,8 @@ pub fn layer_norm(x: Tensor<2>, weight: Tensor<1>, bias: Tensor<1>) -> Tensor<2>
 
 /// Divides every row of `x` `[rows, width]` by its root mean square, then scales it; `weight` is
 /// `[width]`.
-pub fn rms_norm(x: Tensor<2>, weight: Tensor<1>, epsilon: f32) -> Tensor<2> {
-    Norm { subtract_mean: false, epsilon }.run([op_input(x), op_input(weight)])
+pub fn rms_norm(x: Tensor<2>, weight: Tensor<1>, epsilon: f32, stack: Stack) -> Tensor<2> {
+    Norm { subtract_mean: false, epsilon, stack }.run([op_input(x), op_input(weight)])
 }
 
 #[derive(Clone, Debug)]
@@ -37,6 +39,7 @@ pub(crate) struct Norm {
     /// Whether the mean is subtracted.
     pub(crate) subtract_mean: bool,
     pub(crate) epsilon: f32,
+    pub(crate) stack: Stack,
 }
 
 /// The values that the forward pass saves for the backward pass.
@@ -50,7 +53,7 @@ pub(crate) struct NormState {
 
 impl Norm {
     fn run<const N: usize>(self, inputs: [OpInput; N]) -> Tensor<2> {
-        let Self { subtract_mean, epsilon } = self;
+        let Self { subtract_mean, epsilon, .. } = self;
         match inputs.iter().find_map(OpInput::gpu) {
             Some(gpu) => apply_op(gpu::norm::GpuNorm { gpu, subtract_mean, epsilon }, inputs),
             None => apply_op(self, inputs),
@@ -122,49 +125,57 @@ impl<const N: usize> FusedOp<N> for Norm {
         let output_gradient = as_slice(&gradient);
 
         let chunk_rows = MIN_ROWS_PER_CHUNK.max(rows_per_chunk(width));
-        let (dx, partial_gradients) =
-            build_in_chunks(rows * width, chunk_rows * width, |index, dx| {
-                let first_row = index * chunk_rows;
-                // The normalised row and its weighted gradient, used three times each.
-                let mut x_hat = vec![0f32; width];
-                let mut weighted_dy = vec![0f32; width];
-                // The weight gradient, followed by the bias gradient.
-                let mut gradients = vec![0f32; 2 * width];
-                let (dw, db) = gradients.split_at_mut(width);
+        let backward_chunk = |first_row: usize, dx: &mut [f32]| {
+            // The normalised row and its weighted gradient, used three times each.
+            let mut x_hat = vec![0f32; width];
+            let mut weighted_dy = vec![0f32; width];
+            // The weight gradient, followed by the bias gradient.
+            let mut gradients = vec![0f32; 2 * width];
+            let (dw, db) = gradients.split_at_mut(width);
 
-                vectorized!({
-                    for (row_index, dx) in dx.chunks_exact_mut(width).enumerate() {
-                        let range =
-                            (first_row + row_index) * width..(first_row + row_index + 1) * width;
-                        let (row, dy) = (&source[range.clone()], &output_gradient[range]);
-                        let [mean, scale] = saved.statistics[first_row + row_index];
-                        for (((h, dw), &x), &dy) in x_hat.iter_mut().zip(&mut *dw).zip(row).zip(dy)
-                        {
-                            *h = (x - mean) * scale;
-                            *dw += dy * *h;
-                        }
-                        for (((g, db), &w), &dy) in
-                            weighted_dy.iter_mut().zip(&mut *db).zip(weights).zip(dy)
-                        {
-                            *g = dy * w;
-                            *db += dy;
-                        }
-                        let mean_weighted_dy = if self.subtract_mean {
-                            sum_by(&weighted_dy, |v| v) / width as f32
-                        } else {
-                            0.0
-                        };
-                        let mean_product =
-                            sum_pairs_by(&weighted_dy, &x_hat, |a, b| a * b) / width as f32;
-                        for ((d, &g), &h) in dx.iter_mut().zip(&weighted_dy).zip(&x_hat) {
-                            *d = scale * (g - mean_weighted_dy - h * mean_product);
-                        }
+            vectorized!({
+                for (row_index, dx) in dx.chunks_exact_mut(width).enumerate() {
+                    let range =
+                        (first_row + row_index) * width..(first_row + row_index + 1) * width;
+                    let (row, dy) = (&source[range.clone()], &output_gradient[range]);
+                    let [mean, scale] = saved.statistics[first_row + row_index];
+                    for (((h, dw), &x), &dy) in x_hat.iter_mut().zip(&mut *dw).zip(row).zip(dy) {
+                        *h = (x - mean) * scale;
+                        *dw += dy * *h;
                     }
-                });
-                gradients
+                    for (((g, db), &w), &dy) in
+                        weighted_dy.iter_mut().zip(&mut *db).zip(weights).zip(dy)
+                    {
+                        *g = dy * w;
+                        *db += dy;
+                    }
+                    let mean_weighted_dy = if self.subtract_mean {
+                        sum_by(&weighted_dy, |v| v) / width as f32
+                    } else {
+                        0.0
+                    };
+                    let mean_product =
+                        sum_pairs_by(&weighted_dy, &x_hat, |a, b| a * b) / width as f32;
+                    for ((d, &g), &h) in dx.iter_mut().zip(&weighted_dy).zip(&x_hat) {
+                        *d = scale * (g - mean_weighted_dy - h * mean_product);
+                    }
+                }
             });
+            gradients
+        };
 
-        let mut dw = add_partial_sums(partial_gradients);
+        let mut dx = uninitialized_vec(rows * width);
+        let microbatch_rows = self.stack.part_len(rows);
+        let backward_microbatch = |(microbatch, dx): (usize, &mut [f32])| {
+            let first_row = microbatch * microbatch_rows;
+            let chunks = dx.par_chunks_mut(chunk_rows * width).enumerate();
+            let sums = chunks.map(|(index, dx)| backward_chunk(first_row + index * chunk_rows, dx));
+            add_partial_sums(sums.collect())
+        };
+        let microbatches = dx.par_chunks_mut(microbatch_rows * width).enumerate();
+        let microbatch_sums: Vec<Vec<f32>> = microbatches.map(backward_microbatch).collect();
+
+        let mut dw = self.stack.sum(|microbatch| microbatch_sums[microbatch].clone());
         let db = dw.split_off(width);
         let mut gradients =
             [(dx, vec![rows, width]), (dw, vec![width]), (db, vec![width])].into_iter();

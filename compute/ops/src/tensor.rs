@@ -3,6 +3,7 @@
 use burn::backend::Flex;
 use burn::tensor::{DType, Device, Int, Tensor, TensorData};
 
+use crate::flat::FlatBuffer;
 use crate::gpu;
 
 /// Copies `values` into a one-dimensional tensor.
@@ -17,6 +18,17 @@ pub fn tensor_from_vec<const D: usize>(
     device: &Device,
 ) -> Tensor<D> {
     Tensor::from_data(TensorData::new(values, shape), device)
+}
+
+/// Joins matrices of equal width, one below the other.
+///
+/// # Panics
+/// If there are none.
+pub fn concat_rows(matrices: Vec<Tensor<2>>) -> Tensor<2> {
+    let [_, width] = matrices[0].dims();
+    let values = FlatBuffer::concat(matrices.into_iter().map(FlatBuffer::from));
+    let rows = values.len() / width;
+    values.into_tensor().reshape([rows, width])
 }
 
 /// Returns the elements in row-major order.

@@ -59,6 +59,23 @@ pub(crate) fn prefetch_line(address: *const f32) {
     }
 }
 
+/// Rounds to the nearest bf16 value, with ties to even. The code is branch-free, so calling loops
+/// vectorize.
+#[inline(always)]
+pub(crate) fn round_to_bf16(value: f32) -> f32 {
+    let bits = value.to_bits();
+    let nearest = bits.wrapping_add(0x7fff + (bits >> 16 & 1));
+    // Set a NaN's quiet bit, so that it is still NaN without its low 16 bits.
+    let rounded = if value.is_nan() { bits | 0x0040_0000 } else { nearest };
+    f32::from_bits(rounded & 0xffff_0000)
+}
+
+/// Rounds two numbers to bf16 and packs them into one f32.
+#[inline(always)]
+pub(crate) fn pack_bf16_pair(low: f32, high: f32) -> f32 {
+    f32::from_bits(round_to_bf16(low).to_bits() >> 16 | round_to_bf16(high).to_bits())
+}
+
 #[inline(always)]
 fn sum_lanes(lanes: [f32; LANES]) -> f32 {
     let mut lanes = lanes;

@@ -257,7 +257,9 @@ fn job_setting_pointers(job: &JobSpec) -> Vec<String> {
     let mut pointers = Vec::from(JOB_SETTINGS.map(str::to_owned));
     pointers.extend(job.channels.keys().map(|name| format!("/channels/{name}/content_type")));
     if job.parallel.determinism == Determinism::Strict {
-        pointers.extend(["/resources/device", "/resources/precision"].map(str::to_owned));
+        let numeric_settings =
+            ["/resources/device", "/resources/precision", "/parallel/gradient_precision"];
+        pointers.extend(numeric_settings.map(str::to_owned));
     }
     pointers
 }

@@ -146,6 +146,13 @@ fn every_model_trains_in_bf16() {
 }
 
 #[test]
+fn bf16_gradients_give_the_same_weights_on_any_mesh() {
+    let meshes = ["1", "3", "2 zero=2", "4 zero=1 shard_group=2"];
+    let meshes = meshes.map(|mesh| format!("{mesh} gradient_precision=bf16"));
+    check_training(Gpt, &meshes.each_ref().map(String::as_str));
+}
+
+#[test]
 fn frozen_matrices_stay_in_bf16() {
     let folder = &*new_scratch_dir();
     let sizes = ["hyperparameters.width=64", "hyperparameters.mlp_width=1024"];

@@ -23,10 +23,11 @@ const FAST_ATTENTION: &str = "fast_attention";
 const FAST_INSTRUCTIONS: [&str; 3] = ["HMMA", "LDSM", "LDGSTS"];
 
 fn sources() -> Vec<&'static Source> {
-    let training_sources = ops::gpu::SOURCES
-        .iter()
-        .copied()
-        .chain([&collective::nccl::SOURCE, &collective::nccl::PACK_SOURCE]);
+    let training_sources = ops::gpu::SOURCES.iter().copied().chain([
+        &collective::nccl::SOURCE,
+        &collective::nccl::BF16_SOURCE,
+        &collective::nccl::PACK_SOURCE,
+    ]);
     training_sources.chain(inference::gpu::sources()).collect()
 }
 

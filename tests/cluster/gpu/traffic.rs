@@ -87,6 +87,7 @@ fn train_and_check_traffic(parallel: &[&str]) -> (CommandOutput, Vec<GpuCall>) {
 fn the_plan_also_counts_stages_tensor_groups_and_bf16_gathers() {
     train_and_check_traffic(&["parallel.pipeline=2", "parallel.tensor=2"]);
     train_and_check_traffic(&["parallel.zero=1", "resources.precision=bf16"]);
+    train_and_check_traffic(&["parallel.gradient_precision=bf16"]);
 }
 
 #[test]

@@ -7,8 +7,9 @@
 
 use burn::tensor::{Int, Tensor};
 
+use crate::engine::CPU_TARGETS_PER_CHUNK;
 use data::BlockInput;
-use ops::{FlatBuffer, Mode, Sequences, TensorGroup};
+use ops::{FlatBuffer, Mode, Sequences, Stack, TensorGroup};
 
 /// The initial values of a parameter, as a pure function of (seed, parameter name).
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -80,12 +81,14 @@ pub struct ForwardContext {
     pub group: TensorGroup,
     /// The example boundaries in a packed microbatch.
     pub sequences: Option<Sequences>,
+    /// The microbatches in the input. There are several only if [`Model::can_stack`] allows it.
+    pub stack: Stack,
 }
 
 impl ForwardContext {
     /// Creates the context for a rank that holds all the weights.
     pub fn single_rank(mode: Mode) -> Self {
-        Self { mode, group: TensorGroup::single_rank(), sequences: None }
+        Self { mode, group: TensorGroup::single_rank(), sequences: None, stack: Stack::SINGLE }
     }
 
     /// Returns the spans of positions that attend to each other, for `batch` samples of `length`
@@ -103,6 +106,10 @@ pub struct Block {
     pub params: Vec<ParamSpec>,
     /// Weights that are not trained. [`Block::forward`] takes them before the parameters.
     pub frozen: Vec<ParamSpec>,
+    /// The values that one sample saves for the backward pass. This is 0 for the blocks of a
+    /// transformer, whose memory the planner derives from its sizes.
+    pub saved_values: usize,
+    can_stack: bool,
     forward: Box<ForwardFn>,
 }
 
@@ -112,12 +119,28 @@ impl Block {
         params: Vec<ParamSpec>,
         forward: impl Fn(&[Tensor<1>], BlockInput, &ForwardContext) -> Tensor<2> + Send + 'static,
     ) -> Self {
-        Self { params, frozen: Vec::new(), forward: Box::new(forward) }
+        Self {
+            params,
+            frozen: Vec::new(),
+            saved_values: 0,
+            can_stack: false,
+            forward: Box::new(forward),
+        }
+    }
+
+    /// Declares that the block passes [`ForwardContext::stack`] to all of its operations.
+    pub(crate) fn stackable(self) -> Self {
+        Self { can_stack: true, ..self }
+    }
+
+    /// Sets [`Block::saved_values`].
+    pub(crate) fn saving(self, saved_values: usize) -> Self {
+        Self { saved_values, ..self }
     }
 
     /// Freezes the block's existing parameters, and adds `params` as its new trainable parameters.
     pub(crate) fn freeze(self, params: Vec<ParamSpec>) -> Self {
-        Self { params, frozen: self.params, ..self }
+        Self { params, frozen: self.params, can_stack: false, ..self }
     }
 
     /// Computes the `[batch, features]` output. `params` holds the frozen weights followed by the
@@ -132,12 +155,12 @@ impl Block {
     }
 }
 
-/// The loss over one microbatch.
+/// The loss of each microbatch of a stack.
 #[derive(Clone, Debug)]
 pub struct Loss {
-    /// Sum (not mean) of the cross-entropy over all targets, shape `[1]`, differentiable.
+    /// Sum (not mean) of the cross-entropy over all targets, differentiable.
     pub sum: Tensor<1>,
-    /// A scalar: the number of targets predicted correctly.
+    /// The number of targets predicted correctly.
     pub correct_count: FlatBuffer,
 }
 
@@ -152,6 +175,14 @@ impl Model {
     /// Returns whether any of the first `block_count` blocks has trainable parameters.
     pub(crate) fn has_trainable_params_in_first(&self, block_count: usize) -> bool {
         self.blocks[..block_count].iter().any(|block| !block.params.is_empty())
+    }
+
+    /// Returns whether a block can compute a [`Stack`] of microbatches with `targets` targets each.
+    pub fn can_stack(&self, block: usize, targets: usize) -> bool {
+        let is_head = block + 1 == self.blocks.len();
+        // The head adds the gradients of a microbatch's chunks before those of other microbatches.
+        let has_chunks = is_head && targets > CPU_TARGETS_PER_CHUNK;
+        self.blocks[block].can_stack && !has_chunks
     }
 
     /// Runs all blocks and returns the last output. `params` holds each block's tensors.
@@ -170,11 +201,12 @@ impl Model {
 
     /// Computes the cross-entropy loss. `output` holds one row of logits per target, in any matrix
     /// shape. Classes are sharded evenly across the tensor-parallel group.
-    pub fn loss(output: Tensor<2>, targets: &Tensor<1, Int>, group: &TensorGroup) -> Loss {
+    pub fn loss(output: Tensor<2>, targets: &Tensor<1, Int>, context: &ForwardContext) -> Loss {
         let [batch, features] = output.dims();
         let [rows] = targets.dims();
         let logits = output.reshape([rows, batch * features / rows]);
-        let (sum, correct_count) = ops::cross_entropy(logits, targets, group);
+        let (sum, correct_count) =
+            ops::cross_entropy(logits, targets, &context.group, context.stack);
         Loss { sum, correct_count }
     }
 }

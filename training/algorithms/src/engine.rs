@@ -320,7 +320,7 @@ impl Activations {
         let mut sums = PendingLossSums::new(batch);
         for (input, targets) in inputs.into_iter().zip(batch.targets.clone().split(chunk_size, 0)) {
             let (forward_state, logits) = forward(BlockInput::Features(input));
-            let loss = Model::loss(logits, &targets, &self.context.group);
+            let loss = Model::loss(logits, &targets, &self.context);
             sums.add(&loss);
             on_loss(forward_state, loss.sum);
         }
@@ -329,7 +329,8 @@ impl Activations {
 
     fn targets_per_chunk(&self, model: &Model) -> usize {
         if !FlatBuffer::from(self.output()).is_on_device() {
-            return CPU_TARGETS_PER_CHUNK;
+            // A stack is one chunk, because each of its microbatches is (see `Model::can_stack`).
+            return CPU_TARGETS_PER_CHUNK * self.context.stack.microbatches();
         }
 
         // Estimate the class count as the largest dimension of the head's weights. An overestimate

@@ -1,7 +1,7 @@
 //! Accumulates the loss and counts for microbatches.
 
 use data::Microbatch;
-use ops::FlatBuffer;
+use ops::{FlatBuffer, Stack};
 
 use crate::block::Loss;
 
@@ -30,6 +30,17 @@ impl PendingLossSums {
 
     pub(crate) fn add(&mut self, loss: &Loss) {
         self.chunks.push([loss.sum.clone().into(), loss.correct_count.clone()]);
+    }
+
+    /// Splits the sums of a stack into those of its equally large microbatches.
+    pub fn unstack(&self, stack: Stack) -> Vec<Self> {
+        let counts = self.counts.map(|count| count / stack.microbatches() as f64);
+        let microbatch_sums = |microbatch: usize| {
+            let own_value = |values: &FlatBuffer| values.view(microbatch..microbatch + 1);
+            let chunks = self.chunks.iter().map(|chunk| chunk.each_ref().map(own_value));
+            Self { chunks: chunks.collect(), counts }
+        };
+        (0..stack.microbatches()).map(microbatch_sums).collect()
     }
 
     /// Reads each microbatch's sums together with `extra_values`, using a single GPU-to-host

@@ -82,7 +82,9 @@ pub(crate) fn forward_output(
 pub(crate) fn compute_loss(model: &Model, values: &[f32], batch: &Microbatch, mode: Mode) -> f64 {
     let output = forward_output(model, values, batch.input.clone(), mode);
     f64::from(
-        Model::loss(output, &batch.targets, &TensorGroup::single_rank()).sum.into_scalar::<f32>(),
+        Model::loss(output, &batch.targets, &ForwardContext::single_rank(TRAIN_MODE))
+            .sum
+            .into_scalar::<f32>(),
     )
 }
 
@@ -242,8 +244,12 @@ pub(crate) fn gradients_on_device(
         let mut host =
             InMemoryHost { weights, gradients: vec![FlatBuffer::default(); table.entries.len()] };
 
-        let context =
-            ForwardContext { mode: TRAIN_MODE, group: group.clone(), sequences: batch.sequences() };
+        let context = ForwardContext {
+            mode: TRAIN_MODE,
+            group: group.clone(),
+            sequences: batch.sequences(),
+            stack: ops::Stack::SINGLE,
+        };
         let blocks = 0..model.blocks.len();
         let input = batch.input.clone();
         let pass = Activations::forward(model, blocks, input, context, retention, &mut host);
@@ -298,7 +304,9 @@ pub(crate) fn check_gradients(
     let params = table.group_by_block(&table.entries.iter().map(leaf).collect::<Vec<_>>());
     let output = model.forward(&params, batch.input.clone(), TRAIN_MODE);
     let mut autograd_gradients =
-        Model::loss(output, &batch.targets, &TensorGroup::single_rank()).sum.backward();
+        Model::loss(output, &batch.targets, &ForwardContext::single_rank(TRAIN_MODE))
+            .sum
+            .backward();
     // `grad_remove` returns a shared parameter's gradient only for its first occurrence, which
     // matches the flat buffer layout.
     let gradient = |p: Tensor<1>| p.grad_remove(&mut autograd_gradients).map(tensor_into_vec);

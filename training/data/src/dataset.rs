@@ -64,6 +64,40 @@ pub struct Microbatch {
 }
 
 impl Microbatch {
+    /// Joins microbatches into one. Returns `None` if they are packed or differ in size.
+    pub fn stack<'a>(microbatches: impl IntoIterator<Item = &'a Self>) -> Option<Self> {
+        let microbatches: Vec<&Self> = microbatches.into_iter().collect();
+        let sizes = |batch: &Self| (batch.samples, batch.tokens, batch.targets.dims());
+        let first = *microbatches.first()?;
+        if microbatches.iter().any(|batch| batch.packing.is_some() || sizes(batch) != sizes(first))
+        {
+            return None;
+        }
+
+        let mut tokens = Vec::new();
+        let mut features = Vec::new();
+        for batch in &microbatches {
+            match batch.input.clone() {
+                BlockInput::Tokens(input) => tokens.push(input),
+                BlockInput::Features(input) => features.push(input),
+            }
+        }
+        let input = match first.input {
+            BlockInput::Tokens(_) => BlockInput::Tokens(Tensor::cat(tokens, 0)),
+            BlockInput::Features(_) => BlockInput::Features(ops::concat_rows(features)),
+        };
+
+        let count = microbatches.len() as u64;
+        let targets = microbatches.iter().map(|batch| batch.targets.clone());
+        Some(Self {
+            input,
+            targets: Tensor::cat(targets.collect(), 0),
+            samples: count * first.samples,
+            tokens: count * first.tokens,
+            packing: None,
+        })
+    }
+
     /// Returns the example boundaries, if the microbatch is packed.
     pub fn sequences(&self) -> Option<Sequences> {
         self.packing.as_ref().map(|packing| packing.sequences.clone())

@@ -37,7 +37,7 @@ impl ExchangeTimes {
 
         // Without ZeRO there is one shard, and without a shard group there is one replica.
         let shards = mesh.shards();
-        let gradient_bytes = F32_BYTES * mesh.parameters_per_rank(sizes);
+        let gradient_bytes = workload.gradient_bytes(mesh);
         let round_lanes = shards * workload.rounds(mesh).lanes_per_round;
         let round_lanes = round_lanes.min(workload.lanes.div_ceil(mesh.replicas()));
         let scatter_time = group(shards, mesh.tensor).scatter_time(gradient_bytes, round_lanes);

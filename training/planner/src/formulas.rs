@@ -6,10 +6,12 @@
 use std::fmt;
 
 use algorithms::TransformerSizes;
-use api::job::{Determinism, PipelineSchedule, Precision, Recompute};
+use api::job::{Determinism, GradientPrecision, PipelineSchedule, Precision, Recompute};
 use collective::Protocol;
 use serde::Serialize;
 
+use crate::device::DeviceProfile;
+use crate::passes::{PassMemory, PassPlan};
 use crate::rounds::{LaneRounds, ShardedStep};
 
 /// Bytes per weight, gradient and residual value.
@@ -128,6 +130,8 @@ pub struct Workload {
     pub determinism: Determinism,
     /// Whether the job sets `resources.memory`.
     pub has_memory_limit: bool,
+    /// The number format of the gradients that ranks send.
+    pub gradient_precision: GradientPrecision,
     /// The exchanges to estimate. `Flat` gives the memory and the times that earlier releases
     /// estimated. These must not change, because they decide the bits of jobs with automatic plans.
     pub protocol: Protocol,
@@ -204,7 +208,34 @@ impl Workload {
             return LaneRounds::SINGLE_LANES;
         }
 
-        let step = ShardedStep {
+        self.sharded_step(mesh).rounds()
+    }
+
+    /// Returns which microbatches pass through the blocks together. A job's memory limit is assumed
+    /// to be tight.
+    pub(super) fn passes(&self, mesh: &ParallelLayout, device: &DeviceProfile) -> PassPlan {
+        if self.protocol == Protocol::Flat || mesh.pipeline > 1 || mesh.tensor > 1 {
+            return PassPlan::from_rounds(self.rounds(mesh));
+        }
+
+        self.sharded_step(mesh).passes(match (device.is_cpu, self.has_memory_limit) {
+            (false, _) => PassMemory::Gpu,
+            (true, false) => PassMemory::Unlimited,
+            (true, true) => PassMemory::Limited { limit_bytes: 0, used_bytes: 0 },
+        })
+    }
+
+    /// Returns the bytes of the gradient that a rank sends.
+    pub(super) fn gradient_bytes(&self, mesh: &ParallelLayout) -> f64 {
+        let value_bytes = match self.gradient_precision {
+            GradientPrecision::F32 => F32_BYTES,
+            GradientPrecision::Bf16 => BF16_BYTES,
+        };
+        value_bytes * mesh.parameters_per_rank(&self.sizes)
+    }
+
+    fn sharded_step(&self, mesh: &ParallelLayout) -> ShardedStep {
+        ShardedStep {
             sizes: self.sizes,
             zero: mesh.zero,
             shards: mesh.shards(),
@@ -215,8 +246,7 @@ impl Workload {
             microbatches_per_lane: self.microbatches_per_lane,
             microbatch_size: self.microbatch_size,
             has_memory_limit: self.has_memory_limit,
-        };
-        step.rounds()
+        }
     }
 
     pub(super) fn round_count(&self, mesh: &ParallelLayout) -> usize {

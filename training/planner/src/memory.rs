@@ -152,19 +152,18 @@ fn stage_memory(
 
     // Sums of earlier lanes wait for their siblings in the reduction tree. A lane's gradient is not
     // sharded until its last microbatch, unless the microbatches pass through each block together.
-    let rounds = workload.rounds(mesh);
+    let passes = workload.passes(mesh, device);
+    let is_blockwise = passes.lanes_per_sweep.is_some();
+    let sweep_lanes = passes.lanes_per_sweep.unwrap_or(1);
     let accumulates_lanes = workload.microbatches_per_lane > 1;
-    let pending_sums = if rounds.is_blockwise {
-        shard_size(2) * f64::from(workload.round_count(mesh).ilog2())
-    } else {
-        shard_size(2) * f64::from(workload.lanes_per_rank(mesh).ilog2())
-            + amount_if(accumulates_lanes, owned_parameters)
-    };
+    let sweep_count = workload.lanes_per_rank(mesh).div_ceil(sweep_lanes);
+    let pending_sums = shard_size(2) * f64::from(sweep_count.ilog2())
+        + amount_if(accumulates_lanes && !is_blockwise, owned_parameters);
 
-    let round_microbatches = rounds.lanes_per_round * workload.microbatches_per_lane;
-    let extra_microbatches = amount_if(rounds.is_blockwise, (round_microbatches - 1) as f64);
-    let block_sums = rounds.lanes_per_round.ilog2() + u32::from(accumulates_lanes);
-    let block_sums = amount_if(rounds.is_blockwise, f64::from(block_sums));
+    let sweep_microbatches = sweep_lanes * workload.microbatches_per_lane;
+    let extra_microbatches = amount_if(is_blockwise, (sweep_microbatches - 1) as f64);
+    let block_sums = sweep_lanes.ilog2() + u32::from(accumulates_lanes);
+    let block_sums = amount_if(is_blockwise, f64::from(block_sums));
     // The head's gradients for tied embeddings wait for block 0, whose sums then replace them.
     let round_gradients = if sizes.has_tied_embeddings {
         extra_microbatches * trained_embedding + block_sums * layer

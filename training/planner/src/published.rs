@@ -114,6 +114,7 @@ fn load_benchmarks() -> Vec<PublishedBenchmark> {
                 precision: Precision::Bf16,
                 determinism: Determinism::Relaxed,
                 has_memory_limit: false,
+                gradient_precision: api::job::GradientPrecision::F32,
                 protocol: collective::Protocol::Hierarchical,
             },
             mesh: ParallelLayout {

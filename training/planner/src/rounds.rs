@@ -14,9 +14,12 @@ use std::ops::Range;
 use algorithms::TransformerSizes;
 use api::job::Recompute;
 
+use crate::formulas::amount_if;
+use crate::passes::{PassMemory, PassPlan, PassSizes, powers_of_two_up_to};
+
 /// The memory that a job without a memory limit may spend to send fewer bytes. This is less than an
 /// idle rank takes.
-const ALLOWANCE_BYTES: f64 = 64.0 * 1024.0 * 1024.0;
+pub(crate) const ALLOWANCE_BYTES: f64 = 64.0 * 1024.0 * 1024.0;
 
 /// The number of shards in a rank's state: the weights, their gradient and two moments.
 const SHARDS_IN_STATE: f64 = 4.0;
@@ -88,40 +91,75 @@ impl ShardedStep {
         }
 
         let allowance = if self.has_memory_limit { 0.0 } else { ALLOWANCE_BYTES };
-        let fits = |lanes: usize| {
-            let growth = self.added_values(lanes) - self.freed_values(lanes);
-            growth * size_of::<f32>() as f64 <= allowance
-        };
+        let fits = |lanes: usize| self.round_bytes(lanes) <= allowance;
 
         // A power of two is one subtree of the summation tree, so it is sent as one buffer.
-        let powers_of_two = (0..=all_lanes.ilog2()).rev().map(|exponent| 1usize << exponent);
-        let mut candidates = [all_lanes].into_iter().chain(powers_of_two);
+        let mut candidates = [all_lanes].into_iter().chain(powers_of_two_up_to(all_lanes));
         match candidates.find(|&lanes| lanes * self.microbatches_per_lane > 1 && fits(lanes)) {
             Some(lanes_per_round) => LaneRounds { lanes_per_round, is_blockwise: true },
             None => LaneRounds::SINGLE_LANES,
         }
     }
 
+    /// Plans the passes of a rank that has the whole model. Unlike the rounds, they are no part of
+    /// the protocol.
+    pub fn passes(&self, memory: PassMemory) -> PassPlan {
+        let (layer, embedding) = self.trained_values();
+        let is_recomputed = self.recompute != Recompute::None;
+        let tokens = (self.microbatch_size * self.sizes.sequence_length) as f64;
+        // The backward pass holds the gradients of a layer's widest tensor and of its input.
+        let gradients = self.sizes.mlp_width as f64 + 2.0 * self.sizes.width as f64;
+
+        let sizes = PassSizes {
+            lanes: self.lanes_per_rank.max(1),
+            microbatches_per_lane: self.microbatches_per_lane,
+            gradient: self.gradient_values(),
+            block_gradient: layer.max(embedding),
+            saved: self.activation_values() + self.tied_gradient_values(),
+            workspace: tokens * (gradients + amount_if(is_recomputed, self.layer_features())),
+        };
+        if self.zero < 2 || self.shards == 1 {
+            return sizes.plan(memory);
+        }
+
+        let rounds = self.rounds();
+        sizes.plan_rounds(rounds, self.round_bytes(rounds.lanes_per_round), memory)
+    }
+
+    /// Returns how much more memory rounds of `lanes` take than separate passes.
+    fn round_bytes(&self, lanes: usize) -> f64 {
+        (self.added_values(lanes) - self.freed_values(lanes)) * size_of::<f32>() as f64
+    }
+
+    /// Returns the size of the head's gradient for tied embeddings, which waits until its
+    /// microbatch reaches block 0.
+    fn tied_gradient_values(&self) -> f64 {
+        let (_, embedding) = self.trained_values();
+        amount_if(self.sizes.has_tied_embeddings, embedding)
+    }
+
+    fn gradient_values(&self) -> f64 {
+        let (layer, embedding) = self.trained_values();
+        let head = if self.sizes.has_tied_embeddings { 0.0 } else { embedding };
+        self.sizes.layers as f64 * layer + embedding + head
+    }
+
     /// Returns how many more values a rank holds if `lanes` go block by block.
     fn added_values(&self, lanes: usize) -> f64 {
         let (layer, embedding) = self.trained_values();
-        // The head's gradient for tied embeddings waits until its microbatch reaches block 0.
-        let tied_gradient = if self.sizes.has_tied_embeddings { embedding } else { 0.0 };
         let more_microbatches = (lanes * self.microbatches_per_lane - 1) as f64;
 
         let partial_sums = lanes.ilog2() + u32::from(self.microbatches_per_lane > 1);
         // Each further subtree is in two exchanges in flight, and in one that is being prepared.
         let send_buffers = 3 * (lanes.count_ones() - 1);
 
-        more_microbatches * (self.activation_values() + tied_gradient)
+        more_microbatches * (self.activation_values() + self.tied_gradient_values())
             + f64::from(partial_sums + send_buffers) * layer.max(embedding)
     }
 
     /// Returns how many values a rank no longer holds if `lanes` go block by block.
     fn freed_values(&self, lanes: usize) -> f64 {
-        let (layer, embedding) = self.trained_values();
-        let head = if self.sizes.has_tied_embeddings { 0.0 } else { embedding };
-        let gradient = self.sizes.layers as f64 * layer + embedding + head;
+        let gradient = self.gradient_values();
         let shard = gradient / self.shards as f64;
 
         // One shard per level of the summation tree waits for later rounds.
@@ -152,15 +190,22 @@ impl ShardedStep {
     fn activation_values(&self) -> f64 {
         let sizes = &self.sizes;
         let width = sizes.width as f64;
-        let attention = self.attention_features() * if sizes.has_qk_norm { 2.0 } else { 1.0 };
-        let whole_layer = 4.0 * width + attention + self.mlp_features() / self.tensor as f64;
-        // Adapters with dropout save copies of their inputs.
-        let whole_layer = whole_layer * if sizes.adapter_params_per_layer > 0 { 2.0 } else { 1.0 };
+        let whole_layer = self.layer_features();
 
         let saved = |block| if self.recompute.includes(block) { width } else { whole_layer };
         let layers: f64 = (1..=sizes.layers).map(saved).sum();
         // The head's input and the gradient between two blocks take one width each.
         self.microbatch_size as f64 * sizes.sequence_length as f64 * (layers + 2.0 * width)
+    }
+
+    /// Returns the total width of what a layer saves, unless it is recomputed.
+    fn layer_features(&self) -> f64 {
+        let sizes = &self.sizes;
+        let attention = self.attention_features() * if sizes.has_qk_norm { 2.0 } else { 1.0 };
+        let features =
+            4.0 * sizes.width as f64 + attention + self.mlp_features() / self.tensor as f64;
+        // Adapters with dropout save copies of their inputs.
+        features * if sizes.adapter_params_per_layer > 0 { 2.0 } else { 1.0 }
     }
 
     /// Returns the total width of the queries, keys, values and attention output.
@@ -237,6 +282,16 @@ mod tests {
 
         let rounds = ShardedStep { shards: 64, ..step }.rounds();
         assert_eq!(rounds, LaneRounds { lanes_per_round: 1, is_blockwise: true });
+    }
+
+    #[test]
+    fn the_benchmarks_gpt_stacks_all_lanes() {
+        for (lanes_per_rank, microbatch_size) in [(4, 2), (8, 1)] {
+            let step = ShardedStep { zero: 0, shards: 1, lanes_per_rank, microbatch_size, ..STEP };
+            let expected =
+                PassPlan { lanes_per_sweep: Some(lanes_per_rank), lanes_per_stack: lanes_per_rank };
+            assert_eq!(step.passes(PassMemory::Unlimited), expected);
+        }
     }
 
     #[test]

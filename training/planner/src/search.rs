@@ -152,6 +152,7 @@ impl Workload {
             replicates_state: spec.parallel.copies,
             precision: spec.resources.precision,
             determinism: spec.parallel.determinism,
+            gradient_precision: spec.parallel.gradient_precision,
             has_memory_limit: spec.resources.memory.is_some(),
             protocol: Protocol::Hierarchical,
         })
@@ -401,6 +402,7 @@ impl ParallelLayout {
             schedule: self.schedule,
             tensor: to_nonzero(self.tensor),
             recompute: self.recompute,
+            gradient_precision: base.gradient_precision,
             copies: base.copies,
             determinism: base.determinism,
             reduction: base.reduction,

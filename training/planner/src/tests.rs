@@ -110,6 +110,7 @@ const BASE_WORKLOAD: Workload = Workload {
     precision: Precision::Bf16,
     determinism: Determinism::Strict,
     has_memory_limit: false,
+    gradient_precision: api::job::GradientPrecision::F32,
     protocol: collective::Protocol::Hierarchical,
 };
 

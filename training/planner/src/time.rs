@@ -126,14 +126,14 @@ impl StepComponents {
 
         let classes = sizes.vocabulary as f64 / tensor;
         let shards = mesh.shards();
-        let gradient_bytes = F32_BYTES * mesh.parameters_per_rank(sizes);
+        let gradient_bytes = workload.gradient_bytes(mesh);
         let scatter_time = ring_time(gradient_bytes, shards, mesh.tensor, cluster);
         let gather_time = ring_time(workload.gathered_bytes(mesh), shards, mesh.tensor, cluster);
         let shard_bytes = gradient_bytes / shards as f64;
         let replica_time =
             2.0 * ring_time(shard_bytes, mesh.replicas(), mesh.tensor * shards, cluster);
         let (scatters, weight_sync) = match (workload.protocol, mesh.zero) {
-            (Protocol::Hierarchical, _) => (
+            (Protocol::Hierarchical | Protocol::DeepPipeline, _) => (
                 workload.round_count(mesh) as f64,
                 gather_time * workload.gather_count(mesh) as f64,
             ),
@@ -166,14 +166,16 @@ impl StepComponents {
         }
     }
 
-    /// Estimates the components on a GPU. Gradients and activations always travel in f32.
+    /// Estimates the components on a GPU. Activations always travel in f32.
     fn on_gpu(workload: &Workload, mesh: &ParallelLayout, cluster: &ClusterTopology) -> Self {
         let sizes = &workload.sizes;
         let cost_model = GpuCostModel { workload, mesh, device: &cluster.device };
         let layer = cost_model.layer_cost();
         let ExchangeTimes { tensor_all_reduce, gradient_sync, weight_sync } =
             match workload.protocol {
-                Protocol::Hierarchical => ExchangeTimes::hierarchical(workload, mesh, cluster),
+                Protocol::Hierarchical | Protocol::DeepPipeline => {
+                    ExchangeTimes::hierarchical(workload, mesh, cluster)
+                }
                 Protocol::Flat => ExchangeTimes::flat(workload, mesh, cluster),
             };
 
@@ -232,11 +234,14 @@ impl StepComponents {
             (transfer_time - overlap * concurrent_compute).max(0.0)
         };
         let communication = match mesh.zero {
-            // Both transfers happen once per step. The gradients overlap with the last backward
-            // pass, and the updated weights overlap with the next forward pass.
+            // Both transfers happen once per step. The gradients overlap with the last sweep's
+            // backward passes, and the updated weights with the next sweep's forward passes.
             0 | 1 => {
-                exposed_time(gradient_sync, layers * backward)
-                    + exposed_time(weight_sync, layers * forward)
+                let lanes_per_sweep = workload.passes(mesh, &cluster.device).lanes_per_sweep;
+                let passes = lanes_per_sweep.map_or(1, |it| it * workload.microbatches_per_lane);
+                let layer_passes = layers * passes as f64;
+                exposed_time(gradient_sync, layer_passes * backward)
+                    + exposed_time(weight_sync, layer_passes * forward)
             }
             _ => {
                 exposed_time(gradient_sync + weight_sync, compute)

@@ -1,7 +1,8 @@
 //! Opens a rank's compute device, and builds the fingerprint of everything that affects its
 //! numerical results.
 
-use api::job::{DeviceKind, JobResources, Precision};
+use api::JobSpec;
+use api::job::{DeviceKind, GradientPrecision, JobResources, Precision};
 use collective::nccl;
 use ops::{Device, instruction_set};
 
@@ -61,7 +62,15 @@ pub(crate) fn cuda_precision(precision: Precision) -> cuda::Precision {
 /// and versions. The thread count does not matter.
 ///
 /// [`api::fingerprint`] decides whether a job can resume under a given fingerprint.
-pub(crate) fn fingerprint(resources: &JobResources, device: &Device) -> String {
+pub(crate) fn job_fingerprint(spec: &JobSpec, device: &Device) -> String {
+    let fingerprint = fingerprint(&spec.resources, device);
+    match spec.parallel.gradient_precision {
+        GradientPrecision::F32 => fingerprint,
+        GradientPrecision::Bf16 => format!("{fingerprint} gradients=bf16"),
+    }
+}
+
+fn fingerprint(resources: &JobResources, device: &Device) -> String {
     let precision_suffix = match (resources.precision, device) {
         (Precision::F32, _) => String::new(),
         (Precision::Tf32, _) => "+tf32".into(),

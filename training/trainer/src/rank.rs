@@ -125,7 +125,7 @@ fn run(
             "GPUs exchange tensors over NCCL, which cannot encrypt them: set worker.plaintext_data = true \
              in cluster.toml if you trust the network, or use one rank".into()));
     }
-    let fingerprint = device::fingerprint(&spec.resources, &device);
+    let fingerprint = device::job_fingerprint(spec, &device);
 
     let store_config = store;
     let store = Store::open(&store_config, &store_config.uri).map_err(SaveError::from)?;

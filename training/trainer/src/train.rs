@@ -26,6 +26,7 @@ pub(crate) mod slowest;
 mod stage;
 mod step;
 mod stream_order;
+mod sweeps;
 
 use std::sync::Once;
 use std::time::Instant;
@@ -35,6 +36,7 @@ use api::protocol::control::ControlSocket;
 use api::protocol::events::{Evaluation, SlowestRank, StepMetrics};
 use api::protocol::session::{RankReport, StopCause};
 use collective::{FlightRecorder, ReduceOp};
+use planner::PassPlan;
 
 use crate::checkpoints::{CheckpointMetadata, Checkpointer};
 use crate::error::TrainError;
@@ -49,7 +51,7 @@ use crate::train::order::SampleOrder;
 use crate::train::progress_reporter::ProgressReporter;
 use crate::train::sampler::Sampler;
 use crate::train::samples::StepSamples;
-use crate::train::slowest::find_slowest_rank;
+use crate::train::slowest::{find_slowest_rank, mean_wait_for_slowest};
 
 /// How a rank's work ended, without an error, in one *generation* (the lifetime of a process
 /// group).
@@ -68,6 +70,7 @@ pub struct Trainer {
     membership: Membership,
     mesh: Mesh,
     lanes: LanePlan,
+    passes: PassPlan,
     sampler: Sampler,
     groups: ProcessGroups,
     checkpoints: Checkpointer,
@@ -86,6 +89,8 @@ pub struct Trainer {
     wait_micros: i64,
     /// The previous step's wait time, averaged over all ranks.
     mean_wait_seconds: Option<f64>,
+    /// The part of that time that was due to the network, if the ranks span hosts.
+    network_wait_seconds: Option<f64>,
     /// The slowest rank in the previous step.
     slowest: Option<SlowestRank>,
     /// The losses of this rank's microbatches in the current step.
@@ -132,6 +137,7 @@ impl Trainer {
             weights: BlockWeights::new(&mesh, &rank_state.table, membership.rank.0),
             gradients: create_gradient_reducer(&rank_state.table, &lanes, &mesh, membership.rank.0),
             norm_subtrees: NormSubtrees::new(&rank_state.table, &mesh, membership.rank.0),
+            passes: sweeps::plan_passes(rank_state, &mesh, &lanes),
             mesh,
             lanes,
             groups,
@@ -143,6 +149,7 @@ impl Trainer {
             lane_compute_micros: 0,
             wait_micros: 0,
             mean_wait_seconds: None,
+            network_wait_seconds: None,
             slowest: None,
             losses: MicrobatchLosses::default(),
             learner_pacing: learning::LearnerPacing::new(),
@@ -326,6 +333,25 @@ impl Trainer {
         Ok(())
     }
 
+    /// Returns the part of the ranks' mean wait that their compute times do not explain, if they
+    /// span hosts. `lane_micros` has each rank's time per lane.
+    fn network_wait(&self, mean_wait_seconds: f64, lane_micros: &[i64]) -> Option<f64> {
+        let host_ids = self.groups.world.lock().host_ids();
+        if host_ids.iter().all(|host| *host == host_ids[0]) {
+            return None;
+        }
+
+        let compute_seconds = |(rank, &micros): (u32, &i64)| {
+            let (data_rank, _) = self.mesh.data_rank_and_stage(rank);
+            // Ranks that shard their gradients all run as many lanes as the first one.
+            let data_rank = if self.mesh.keeps_whole_gradients() { data_rank } else { 0 };
+            let lanes = self.lanes.tree().lanes_of(data_rank, self.mesh.data_size).len();
+            micros as f64 / 1e6 * lanes as f64
+        };
+        let times: Vec<f64> = (0..).zip(lane_micros).map(compute_seconds).collect();
+        Some((mean_wait_seconds - mean_wait_for_slowest(&times)).max(0.0))
+    }
+
     /// Sums all ranks' votes in one small all-reduce: whether any rank wants to stop, whether all
     /// can pause, and whether all shards of the pending checkpoint are written.
     fn agree_on_boundary(
@@ -364,7 +390,7 @@ impl Trainer {
         {
             warn_of_fallback(step);
         }
-        self.slowest = find_slowest_rank(&votes[time_slots]);
+        self.slowest = find_slowest_rank(&votes[time_slots.clone()]);
         let [
             stop_votes,
             timeout_votes,
@@ -376,8 +402,9 @@ impl Trainer {
         else {
             return Err(missing_state_error());
         };
-        self.mean_wait_seconds =
-            Some(total_wait_micros as f64 / 1e6 / f64::from(self.membership.world_size));
+        let mean_wait = total_wait_micros as f64 / 1e6 / f64::from(self.membership.world_size);
+        self.mean_wait_seconds = Some(mean_wait);
+        self.network_wait_seconds = self.network_wait(mean_wait, &votes[time_slots]);
         self.checkpoints.commit_if_all_written(&mut *self.groups.world.lock(), written_shards)?;
         if step >= rank_state.last_step {
             return Ok(None);

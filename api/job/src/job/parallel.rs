@@ -18,6 +18,18 @@ pub enum Determinism {
     Relaxed,
 }
 
+/// The number format in which gradients are summed and sent.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum GradientPrecision {
+    /// 32-bit floats.
+    #[default]
+    F32,
+    /// Each lane's gradient and each sum of lanes is rounded to bf16, which halves the traffic.
+    /// A rank rounds its own sums too, so the result does not depend on the number of ranks.
+    Bf16,
+}
+
 /// The order in which pipeline stages compute microbatches.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
@@ -96,6 +108,9 @@ pub struct ParallelConfig {
     pub tensor: NonZeroU32,
     /// Which activations are recomputed in the backward pass.
     pub recompute: Recompute,
+    /// The number format in which the data-parallel ranks sum their gradients.
+    #[serde(skip_serializing_if = "crate::is_default")]
+    pub gradient_precision: GradientPrecision,
     /// Whether each rank's unreplicated state is backed up on another rank. Without these copies,
     /// ranks need less memory, but losing a rank loses all steps since the last checkpoint.
     pub copies: bool,
@@ -117,6 +132,7 @@ impl Default for ParallelConfig {
             schedule: PipelineSchedule::default(),
             tensor: NonZeroU32::MIN,
             recompute: Recompute::default(),
+            gradient_precision: GradientPrecision::default(),
             copies: true,
             determinism: Determinism::default(),
             reduction: RetiredValue,

@@ -174,6 +174,7 @@ pub(super) fn check_cases() -> Vec<CheckCase> {
                 sizes,
                 layout,
                 max_patch_values,
+                crate::Stack::SINGLE,
             )
         });
         case.with_matmul()

@@ -110,7 +110,14 @@ pub(super) fn check_cases() -> Vec<CheckCase> {
         CheckCase::new(name, &[rows * classes], move |inputs| {
             let logits = inputs[0].clone().reshape([rows, classes]);
             let targets = targets_tensor((0..rows).map(|row| row * 769 % classes));
-            crate::cross_entropy(logits, &targets, &TensorGroup::single_rank()).0.reshape([1, 1])
+            crate::cross_entropy(
+                logits,
+                &targets,
+                &TensorGroup::single_rank(),
+                crate::Stack::SINGLE,
+            )
+            .0
+            .reshape([1, 1])
         })
     };
 
@@ -139,6 +146,7 @@ pub(super) fn check_cases() -> Vec<CheckCase> {
                     logits,
                     &targets_tensor([300, 0, 7]),
                     &TensorGroup::single_rank(),
+                    crate::Stack::SINGLE,
                 )
                 .0
                 .into(),
@@ -177,6 +185,7 @@ pub(super) fn check_cases() -> Vec<CheckCase> {
                             to_tensor(&row),
                             &targets,
                             &TensorGroup::single_rank(),
+                            crate::Stack::SINGLE,
                         )
                         .1,
                     );
@@ -232,7 +241,12 @@ fn run_in_two_rank_group(
                 receiver.recv().into_iter().for_each(|peer_values| values.accumulate(peer_values));
                 values
             };
-            crate::cross_entropy(logits, targets, &TensorGroup::new(rank, 2, sum))
+            crate::cross_entropy(
+                logits,
+                targets,
+                &TensorGroup::new(rank, 2, sum),
+                crate::Stack::SINGLE,
+            )
         };
 
     let (to_peer, from_local) = channel();

@@ -54,7 +54,13 @@ pub(super) fn check_cases() -> Vec<CheckCase> {
     let mode = Mode::Train(StepKey { seed: 1, step: 2, microbatch: 3 });
     vec![
         CheckCase::new("dropout", &[61 * 73], move |inputs| {
-            crate::dropout(inputs[0].clone().reshape([61, 73]), 0.3, "a case", mode)
+            crate::dropout(
+                inputs[0].clone().reshape([61, 73]),
+                0.3,
+                "a case",
+                mode,
+                crate::Stack::SINGLE,
+            )
         })
         .with_bf16(),
     ]

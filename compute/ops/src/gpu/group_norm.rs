@@ -103,6 +103,7 @@ pub(super) fn check_cases() -> Vec<CheckCase> {
                 inputs[2].clone(),
                 shortcut,
                 sizes,
+                crate::Stack::SINGLE,
             )
         })
     };

@@ -275,7 +275,13 @@ pub(super) fn check_cases() -> Vec<CheckCase> {
                 let name = format!("linear, {sizes}, activation {activation:?}, {bias} bias");
                 cases.push(CheckCase::new(name, lengths, move |tensors| {
                     let x = tensors[0].clone().reshape([rows, inputs]);
-                    crate::linear(x, tensors[1].clone(), tensors.get(2).cloned(), activation)
+                    crate::linear(
+                        x,
+                        tensors[1].clone(),
+                        tensors.get(2).cloned(),
+                        activation,
+                        crate::Stack::SINGLE,
+                    )
                 }));
             }
         }

@@ -29,7 +29,13 @@ pub(crate) fn apply_lora_updates(
             Some(mask) => apply_op(GpuDropout { gpu, mask }, [op_input(x.clone())]),
             None => x.clone(),
         };
-        let delta = linear(linear(x, a, None, Activation::None), b, None, Activation::None);
+        let delta = linear(
+            linear(x, a, None, Activation::None, crate::Stack::SINGLE),
+            b,
+            None,
+            Activation::None,
+            crate::Stack::SINGLE,
+        );
         sums =
             apply_op(AddColumns { gpu, shape, columns, scale }, [op_input(sums), op_input(delta)]);
     }
@@ -158,6 +164,7 @@ pub(super) fn check_cases() -> Vec<CheckCase> {
                     Some(tensors[2].clone()),
                     activation,
                     pairs,
+                    crate::Stack::SINGLE,
                 )
             })
             .with_matmul()

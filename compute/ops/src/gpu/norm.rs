@@ -126,10 +126,15 @@ pub(super) fn check_cases() -> Vec<CheckCase> {
         [
             CheckCase::new(format!("layer norm, {sizes}"), &lengths, move |inputs| {
                 let x = inputs[0].clone().reshape([rows, width]);
-                crate::layer_norm(x, inputs[1].clone(), inputs[2].clone())
+                crate::layer_norm(x, inputs[1].clone(), inputs[2].clone(), crate::Stack::SINGLE)
             }),
             CheckCase::new(format!("RMS norm, {sizes}"), &lengths[..2], move |inputs| {
-                crate::rms_norm(inputs[0].clone().reshape([rows, width]), inputs[1].clone(), 1e-2)
+                crate::rms_norm(
+                    inputs[0].clone().reshape([rows, width]),
+                    inputs[1].clone(),
+                    1e-2,
+                    crate::Stack::SINGLE,
+                )
             }),
         ]
     };
@@ -139,7 +144,14 @@ pub(super) fn check_cases() -> Vec<CheckCase> {
         CheckCase::new("RMS norms of heads", &[5 * heads.qkv_width(), 6, 6], move |inputs| {
             let qkv = inputs[0].clone().reshape([5, heads.qkv_width()]);
             let weights = [inputs[1].clone(), inputs[2].clone()];
-            crate::head_norms(qkv, heads, weights, 1e-2, &crate::TensorGroup::single_rank())
+            crate::head_norms(
+                qkv,
+                heads,
+                weights,
+                1e-2,
+                &crate::TensorGroup::single_rank(),
+                crate::Stack::SINGLE,
+            )
         });
 
     [[37, 13], [18, 150], [1, 2101]]

@@ -126,8 +126,8 @@ pub(super) fn check_cases() -> Vec<CheckCase> {
         );
         CheckCase::new(name, &[37, 41 * 37, 37][..2 + usize::from(has_bias)], |inputs| {
             let x = inputs[1].clone().reshape([41, 37]);
-            let branch = crate::rms_norm(x.clone(), inputs[0].clone(), 1e-2);
-            crate::add_branch(x, branch, inputs.get(2).cloned(), None)
+            let branch = crate::rms_norm(x.clone(), inputs[0].clone(), 1e-2, crate::Stack::SINGLE);
+            crate::add_branch(x, branch, inputs.get(2).cloned(), None, crate::Stack::SINGLE)
         })
     };
 

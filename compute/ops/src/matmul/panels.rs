@@ -3,7 +3,7 @@
 
 use super::Matrix;
 use crate::parallel::uninitialized_vec;
-use crate::vector::prefetch;
+use crate::vector::{pack_bf16_pair, prefetch};
 use crate::vectorized;
 
 /// How many rows ahead to prefetch.
@@ -80,19 +80,6 @@ pub(super) fn pack_column_pairs(
         }
     });
     out
-}
-
-/// Rounds two numbers to bf16 (ties to even) and packs them into one f32. The code is branch-free,
-/// so calling loops vectorize.
-#[inline(always)]
-fn pack_bf16_pair(low: f32, high: f32) -> f32 {
-    let round = |value: f32| {
-        let bits = value.to_bits();
-        let nearest = bits.wrapping_add(0x7fff + (bits >> 16 & 1));
-        // Set a NaN's quiet bit, so that it is still NaN without its low 16 bits.
-        if value.is_nan() { bits | 0x0040_0000 } else { nearest }
-    };
-    f32::from_bits(round(low) >> 16 | round(high) & 0xffff_0000)
 }
 
 /// Copies one panel. If the row offsets are consecutive, a 4 × 4 block is copied at a time.

@@ -3,15 +3,16 @@
 
 mod composed;
 mod gpu;
+mod stack;
 
 use burn::tensor::{Device, Int, Tensor};
 use half::bf16;
 use ops::testing::{assert_thread_count_invariant, seeded_noise};
 use ops::{
     Activation, Addend, ConvolutionShape, GroupNormShape, HeadLayout, Matrix, RightOperand,
-    RotaryAngles, Sequences, TensorGroup, causal_attention, convolution, cross_entropy, embedding,
-    enable_bf16, group_norm, head_norms, layer_norm, linear, linear_transposed, product, rms_norm,
-    rotary, tensor_from_slice, tensor_into_vec,
+    RotaryAngles, Sequences, Stack, TensorGroup, causal_attention, convolution, cross_entropy,
+    embedding, enable_bf16, group_norm, head_norms, layer_norm, linear, linear_transposed, product,
+    rms_norm, rotary, tensor_from_slice, tensor_into_vec,
 };
 
 /// Runs the fused and reference implementations on leaf tensors of the given lengths and compares
@@ -61,8 +62,10 @@ fn layer_norm_matches_reference() {
     assert_matches_reference(&[501 * 37, 37, 37], |leaves, use_fused| {
         let [x, weight, bias] = leaves.try_into().expect("three");
         let x = x.reshape([501, 37]) * 3.0 + 1.0;
-        let operation = if use_fused { layer_norm } else { composed::layer_norm };
-        operation(x, weight, bias)
+        if use_fused {
+            return layer_norm(x, weight, bias, Stack::SINGLE);
+        }
+        composed::layer_norm(x, weight, bias)
     });
 }
 
@@ -71,8 +74,10 @@ fn rms_norm_matches_reference() {
     assert_matches_reference(&[501 * 37, 37], |leaves, use_fused| {
         let [x, weight] = leaves.try_into().expect("two");
         let x = x.reshape([501, 37]) * 3.0 + 1.0;
-        let operation = if use_fused { rms_norm } else { composed::rms_norm };
-        operation(x, weight, 1e-3)
+        if use_fused {
+            return rms_norm(x, weight, 1e-3, Stack::SINGLE);
+        }
+        composed::rms_norm(x, weight, 1e-3)
     });
 }
 
@@ -84,7 +89,7 @@ fn linear_matches_reference_with_and_without_bias_and_activation() {
             let [x, weight, bias] = leaves.try_into().expect("three");
             let x = x.reshape([801, 13]) * 2.0;
             if use_fused {
-                return linear(x, weight, Some(bias), activation);
+                return linear(x, weight, Some(bias), activation, Stack::SINGLE);
             }
             composed::linear(x, weight.reshape([13, 22]), Some(bias), activation)
         });
@@ -94,7 +99,7 @@ fn linear_matches_reference_with_and_without_bias_and_activation() {
         let [x, weight] = leaves.try_into().expect("two");
         let x = x.reshape([9, 13]);
         if use_fused {
-            return linear(x, weight, None, Activation::None);
+            return linear(x, weight, None, Activation::None, Stack::SINGLE);
         }
         composed::linear(x, weight.reshape([13, 21]), None, Activation::None)
     });
@@ -255,13 +260,20 @@ fn head_norms_normalize_each_head_separately() {
         let qkv = leaves[0].clone().reshape([5, heads.qkv_width()]);
         if use_fused {
             let weights = [leaves[1].clone(), leaves[2].clone()];
-            return head_norms(qkv, heads, weights, 1e-2, &TensorGroup::single_rank());
+            return head_norms(
+                qkv,
+                heads,
+                weights,
+                1e-2,
+                &TensorGroup::single_rank(),
+                Stack::SINGLE,
+            );
         }
 
         // Heads 0..4 are queries (weight `leaves[1]`), 4..6 are keys (`leaves[2]`), and the rest
         // are values.
         let normalize_head = |(index, x): (usize, Tensor<2>)| match index {
-            0..6 => rms_norm(x, leaves[1 + index / 4].clone(), 1e-2),
+            0..6 => rms_norm(x, leaves[1 + index / 4].clone(), 1e-2, Stack::SINGLE),
             _ => x,
         };
         Tensor::cat(qkv.split(3, 1).into_iter().enumerate().map(normalize_head).collect(), 1)
@@ -293,7 +305,9 @@ fn cross_entropy_matches_reference_and_counts_correct_predictions() {
     assert_matches_reference(&[6 * 5], |leaves, use_fused| {
         let logits = leaves[0].clone().reshape([6, 5]) * 4.0;
         if use_fused {
-            return cross_entropy(logits, &targets, &TensorGroup::single_rank()).0.reshape([1, 1]);
+            return cross_entropy(logits, &targets, &TensorGroup::single_rank(), Stack::SINGLE)
+                .0
+                .reshape([1, 1]);
         }
         composed::cross_entropy(logits, &targets).reshape([1, 1])
     });
@@ -304,7 +318,8 @@ fn cross_entropy_matches_reference_and_counts_correct_predictions() {
     );
     let targets = Tensor::<1, Int>::from_ints([0, 1, 1], &Device::flex());
     // Row 0 has a tie, which goes to the first class.
-    let (loss_sum, correct_count) = cross_entropy(logits, &targets, &TensorGroup::single_rank());
+    let (loss_sum, correct_count) =
+        cross_entropy(logits, &targets, &TensorGroup::single_rank(), Stack::SINGLE);
     assert_eq!(*correct_count.read(), [2.0]);
     assert!((loss_sum.into_scalar::<f32>() - 2.235_752).abs() < 1e-5);
 }
@@ -360,8 +375,10 @@ fn convolution_matches_reference_for_every_shape_in_use() {
         assert_matches_reference(&[sizes.batch * image_size, weight_count], |leaves, use_fused| {
             let [x, weight] = leaves.try_into().expect("two");
             let x = x.reshape([sizes.batch, image_size]);
-            let operation = if use_fused { convolution } else { composed::convolution };
-            operation(x, weight, sizes)
+            if use_fused {
+                return convolution(x, weight, sizes, Stack::SINGLE);
+            }
+            composed::convolution(x, weight, sizes)
         });
     }
 }
@@ -416,7 +433,7 @@ fn parallel_convolution_is_bit_identical_to_a_single_product() {
             let [x, weight] =
                 [&x, &weight].map(|input| tensor_from_slice(input, &device).require_grad());
             let images = x.clone().reshape([batch * side * side, channels]);
-            let output = convolution(images, weight.clone(), sizes);
+            let output = convolution(images, weight.clone(), sizes, Stack::SINGLE);
             assert!(tensor_into_vec(output.clone()) == expected_output, "{sizes:?}");
 
             let output_gradient =
@@ -439,14 +456,19 @@ fn group_norm_matches_reference_with_and_without_shortcut() {
         let [x, weight, bias, shortcut] = leaves.try_into().expect("four");
         let x = x.reshape([300, 6]) * 2.0 + 0.5;
         let shortcut = shortcut.reshape([300, 6]);
-        let operation = if use_fused { group_norm } else { composed::group_norm };
-        operation(x, weight, bias, Some(shortcut), sizes)
+        if use_fused {
+            return group_norm(x, weight, bias, Some(shortcut), sizes, Stack::SINGLE);
+        }
+        composed::group_norm(x, weight, bias, Some(shortcut), sizes)
     });
 
     assert_matches_reference(&[3 * 600, 6, 6], |leaves, use_fused| {
         let [x, weight, bias] = leaves.try_into().expect("three");
-        let operation = if use_fused { group_norm } else { composed::group_norm };
-        operation(x.reshape([300, 6]), weight, bias, None, sizes)
+        let x = x.reshape([300, 6]);
+        if use_fused {
+            return group_norm(x, weight, bias, None, sizes, Stack::SINGLE);
+        }
+        composed::group_norm(x, weight, bias, None, sizes)
     });
 }
 
@@ -457,13 +479,13 @@ fn nan_activations_propagate() {
     let ones = || tensor_from_slice(&[1.0; 4], &device);
 
     let sizes = GroupNormShape { pixels: 1, channels: 4, groups: 1 };
-    let output = group_norm(x.clone(), ones(), ones(), None, sizes);
+    let output = group_norm(x.clone(), ones(), ones(), None, sizes, Stack::SINGLE);
     assert!(tensor_into_vec(output)[0].is_nan());
 
-    let output = layer_norm(x.clone(), ones(), ones());
+    let output = layer_norm(x.clone(), ones(), ones(), Stack::SINGLE);
     assert!(tensor_into_vec(output)[0].is_nan());
 
     let target = Tensor::<1, Int>::from_ints([1], &device);
-    let (loss_sum, _) = cross_entropy(x, &target, &TensorGroup::single_rank());
+    let (loss_sum, _) = cross_entropy(x, &target, &TensorGroup::single_rank(), Stack::SINGLE);
     assert!(loss_sum.into_scalar::<f32>().is_nan());
 }

@@ -33,6 +33,7 @@ pub(super) struct PendingStats {
     steps: u64,
     useful_secs: f64,
     communication_secs: f64,
+    network_secs: f64,
     checkpoint_secs: f64,
     /// The last step that was reported, and when.
     last_step: Option<(Step, Millis)>,
@@ -57,6 +58,7 @@ impl PendingStats {
             sanitize_seconds(time.communication_mean.unwrap_or(time.communication)).min(total_secs);
         self.useful_secs += total_secs - wait_secs;
         self.communication_secs += wait_secs;
+        self.network_secs += sanitize_seconds(time.network.unwrap_or(0.0)).min(wait_secs);
         self.checkpoint_secs += sanitize_seconds(time.checkpoint);
         self.last_step = Some((step, now));
     }
@@ -211,10 +213,10 @@ fn account_elapsed_time(status: &mut JobStatus, pending_stats: &PendingStats, no
         // Include the starting phase: some ranks report steps before the leader knows that all are
         // running.
         add_saturating(&mut goodput.useful_ms, take_rank_ms(pending_stats.useful_secs));
-        add_saturating(
-            &mut goodput.communication_ms,
-            take_rank_ms(pending_stats.communication_secs),
-        );
+        let communication_ms = take_rank_ms(pending_stats.communication_secs);
+        let network_ms = (pending_stats.network_secs * 1e3 * ranks as f64) as u64;
+        add_saturating(&mut goodput.communication_ms, communication_ms);
+        add_saturating(&mut goodput.network_ms, network_ms.min(communication_ms));
         add_saturating(&mut goodput.checkpoint_ms, take_rank_ms(pending_stats.checkpoint_secs));
         add_saturating(&mut goodput.steps, pending_stats.steps);
     }

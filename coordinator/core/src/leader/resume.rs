@@ -127,10 +127,19 @@ impl Leader {
                     let new = &job.resources;
                     // A failed job is exempt, because the user may be restoring the device or
                     // precision that it started with.
-                    if (old.device, old.precision) != (new.device, new.precision)
-                        && job.parallel.determinism == Determinism::Strict
+                    let must_keep_bits = job.parallel.determinism == Determinism::Strict
                         && record.status.fingerprint.is_some()
-                        && record.status.phase != Phase::Failed
+                        && record.status.phase != Phase::Failed;
+                    let changes_gradient_precision = previous_spec.parallel.gradient_precision
+                        != job.parallel.gradient_precision;
+                    if must_keep_bits && changes_gradient_precision {
+                        return reject(format!(
+                            "`{name}` started with a different parallel.gradient_precision, so \
+                             the result would not be bit-identical: keep it, or set \
+                             parallel.determinism = \"relaxed\""
+                        ));
+                    }
+                    if must_keep_bits && (old.device, old.precision) != (new.device, new.precision)
                     {
                         return reject(format!(
                             "`{name}` started with a different resources.device or \

@@ -5,6 +5,7 @@
 //! its ranks is a *generation*. `@ID` selects a workload by id instead of by name.
 
 pub(super) mod list;
+mod network;
 
 use std::time::Duration;
 
@@ -230,6 +231,12 @@ pub async fn show(global: &GlobalArgs, name: &str) -> Result<()> {
 
     let queue_time_only = Goodput { queued_ms: status.goodput.queued_ms, ..Goodput::default() };
     show_goodput(if has_steps { &status.goodput } else { &queue_time_only });
+    if let WorkloadSpec::Job(spec) = &job.spec
+        && let Some(advice) = network::bottleneck_advice(spec, &status.goodput)
+    {
+        output::print_line("");
+        advice.lines().for_each(output::print_line);
+    }
     cost::print_cost(status);
     show_history(&status.history);
     Ok(())

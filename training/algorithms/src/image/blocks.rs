@@ -6,7 +6,7 @@ use burn::tensor::Tensor;
 
 use crate::block::{Block, Init, ParamSpec, Sharding};
 use data::ImageShape;
-use ops::{Activation, ConvolutionShape, GroupNormShape};
+use ops::{Activation, ConvolutionShape, GroupNormShape, Stack};
 
 /// A norm uses fewer groups if this number does not divide its channel count.
 const MAX_NORM_GROUPS: usize = 8;
@@ -22,11 +22,12 @@ fn apply_group_norm(
     params: &[Tensor<1>],
     shortcut: Option<Tensor<2>>,
     shape: ImageShape,
+    stack: Stack,
 ) -> Tensor<2> {
     let channels = shape.channels;
     let sizes =
         GroupNormShape { pixels: shape.pixel_count(), channels, groups: norm_groups(channels) };
-    ops::group_norm(x, params[0].clone(), params[1].clone(), shortcut, sizes)
+    ops::group_norm(x, params[0].clone(), params[1].clone(), shortcut, sizes, stack)
 }
 
 /// Declares a convolution's weights with He initialization, which preserves the activation scale
@@ -78,14 +79,17 @@ pub(super) fn stem(input_shape: ImageShape, output_shape: ImageShape, stride: us
         vec![kernel_spec("stem.convolution", 3, input_shape.channels, output_shape.channels)];
     params.extend(norm_specs("stem", output_shape.channels, Init::Ones));
 
-    Block::new(params, move |params, input, _context| {
+    Block::new(params, move |params, input, context| {
         let x = input.features();
         let [batch, _] = x.dims();
         let sizes = conv_shape(input_shape, batch, output_shape.channels, 3, stride);
-        let x = ops::convolution_channels_first(x, params[0].clone(), sizes);
-        apply_group_norm(x, &params[1..3], None, output_shape)
+        let x = ops::convolution_channels_first(x, params[0].clone(), sizes, context.stack);
+        apply_group_norm(x, &params[1..3], None, output_shape, context.stack)
             .reshape([batch, output_shape.value_count()])
     })
+    .stackable()
+    // The input in both layouts, and the outputs of the convolution and the norm.
+    .saving(2 * input_shape.value_count() + 2 * output_shape.value_count())
 }
 
 /// Builds a residual block: two convolutions with a skip connection.
@@ -107,7 +111,7 @@ pub(super) fn residual(
         params.push(kernel_spec(&format!("{name}.shortcut"), 1, input_shape.channels, channels));
     }
 
-    Block::new(params, move |params, input, _context| {
+    Block::new(params, move |params, input, context| {
         let x = input.features();
         let [batch, _] = x.dims();
         let x = x.reshape([batch * input_shape.pixel_count(), input_shape.channels]);
@@ -116,21 +120,24 @@ pub(super) fn residual(
         // norm
         // (4, 5), and the optional shortcut kernel (6).
         let first_conv = conv_shape(input_shape, batch, channels, 3, stride);
-        let hidden = ops::convolution(x.clone(), params[0].clone(), first_conv);
-        let hidden = apply_group_norm(hidden, &params[1..3], None, output_shape);
+        let hidden = ops::convolution(x.clone(), params[0].clone(), first_conv, context.stack);
+        let hidden = apply_group_norm(hidden, &params[1..3], None, output_shape, context.stack);
         let second_conv = conv_shape(output_shape, batch, channels, 3, 1);
-        let hidden = ops::convolution(hidden, params[3].clone(), second_conv);
+        let hidden = ops::convolution(hidden, params[3].clone(), second_conv, context.stack);
 
         let shortcut = match params.get(6) {
             None => x,
             Some(weight) => {
                 let sizes = conv_shape(input_shape, batch, channels, 1, stride);
-                ops::convolution(x, weight.clone(), sizes)
+                ops::convolution(x, weight.clone(), sizes, context.stack)
             }
         };
-        apply_group_norm(hidden, &params[4..6], Some(shortcut), output_shape)
+        apply_group_norm(hidden, &params[4..6], Some(shortcut), output_shape, context.stack)
             .reshape([batch, output_shape.value_count()])
     })
+    .stackable()
+    // The outputs of two convolutions and two norms.
+    .saving(4 * output_shape.value_count())
 }
 
 /// Builds the head: global average pooling followed by one logit per class.
@@ -145,8 +152,16 @@ pub(super) fn head(input_shape: ImageShape, classes: usize) -> Block {
     };
     let bias = ParamSpec::vector("head.bias".into(), classes, Init::Zeros);
 
-    Block::new(vec![weight, bias], move |params, input, _context| {
+    Block::new(vec![weight, bias], move |params, input, context| {
         let pooled = ops::mean_over_pixels(input.features(), channels);
-        ops::linear(pooled, params[0].clone(), Some(params[1].clone()), Activation::None)
+        ops::linear(
+            pooled,
+            params[0].clone(),
+            Some(params[1].clone()),
+            Activation::None,
+            context.stack,
+        )
     })
+    .stackable()
+    .saving(channels + classes)
 }

@@ -10,7 +10,7 @@ use crate::transformer::adapter::{LayerAdapter, LayerMatrix};
 use crate::transformer::architecture::Architecture;
 use crate::transformer::family::ModelFamily;
 use data::BlockInput;
-use ops::{Activation, FlatBuffer, HeadLayout, LoraPair, Mode, RotaryAngles, TensorGroup};
+use ops::{Activation, FlatBuffer, HeadLayout, LoraPair, Mode, RotaryAngles, Stack, TensorGroup};
 
 /// The weight and optional bias of a linear layer or norm.
 #[derive(Clone, Copy)]
@@ -30,6 +30,7 @@ struct LayerParams<'a> {
     /// The group across which attention is sharded. This is a single rank if the heads do not
     /// divide evenly.
     attention_group: TensorGroup,
+    stack: Stack,
     attention_norm: WeightAndBias<'a>,
     qkv: WeightAndBias<'a>,
     /// The weights and epsilon of the per-head query and key norms.
@@ -43,7 +44,12 @@ struct LayerParams<'a> {
 }
 
 impl<'a> LayerParams<'a> {
-    fn new(architecture: Architecture, params: &'a [Tensor<1>], group: &'a TensorGroup) -> Self {
+    fn new(
+        architecture: Architecture,
+        params: &'a [Tensor<1>],
+        context: &'a ForwardContext,
+    ) -> Self {
+        let group = &context.group;
         let mut params = params.iter();
         let mut next_part = |has_bias: bool| {
             let weight = params.next().expect("every part has a weight");
@@ -59,6 +65,7 @@ impl<'a> LayerParams<'a> {
                 0 => group.clone(),
                 _ => TensorGroup::single_rank(),
             },
+            stack: context.stack,
             attention_norm: next_part(has_bias),
             qkv: next_part(has_qkv_bias),
             head_norms: (architecture.family.qk_norm_epsilon())
@@ -104,6 +111,7 @@ impl<'a> LayerParams<'a> {
                 branch,
                 bias,
                 Some((dropout, &format!("layers.{index}.{name}"), mode)),
+                self.stack,
             )
         };
 
@@ -111,7 +119,13 @@ impl<'a> LayerParams<'a> {
         let updates = self.lora_updates(LayerMatrix::Output, &self.attention_group);
         let x = add_residual(
             x,
-            row_parallel_linear(attention_output, self.output, updates, &self.attention_group),
+            row_parallel_linear(
+                attention_output,
+                self.output,
+                updates,
+                &self.attention_group,
+                self.stack,
+            ),
             "attention",
         );
         add_residual(x.clone(), self.mlp(x), "mlp")
@@ -119,16 +133,23 @@ impl<'a> LayerParams<'a> {
 
     /// Computes each row's queries, keys and values, applying RoPE if `angles` is given.
     fn project_qkv(&self, x: Tensor<2>, angles: Option<&RotaryAngles>) -> Tensor<2> {
-        let normed = apply_norm(self.architecture.family, x, self.attention_norm);
+        let normed = apply_norm(self.architecture.family, x, self.attention_norm, self.stack);
         let normed = ops::enter_tensor_parallel(normed, &self.attention_group);
         let updates = self.lora_updates(LayerMatrix::Qkv, &self.attention_group);
-        let qkv = apply_linear(normed, self.qkv, updates, Activation::None);
+        let qkv = apply_linear(normed, self.qkv, updates, Activation::None, self.stack);
 
         let qkv = match self.head_norms {
             None => qkv,
             Some((weights, epsilon)) => {
                 let weights = weights.map(Tensor::clone);
-                ops::head_norms(qkv, self.heads(), weights, epsilon, &self.attention_group)
+                ops::head_norms(
+                    qkv,
+                    self.heads(),
+                    weights,
+                    epsilon,
+                    &self.attention_group,
+                    self.stack,
+                )
             }
         };
         match angles {
@@ -144,18 +165,23 @@ impl<'a> LayerParams<'a> {
             ModelFamily::Llama(_) => Activation::SwiGlu,
         };
 
-        let normed = ops::enter_tensor_parallel(apply_norm(family, x, self.mlp_norm), self.group);
+        let normed = ops::enter_tensor_parallel(
+            apply_norm(family, x, self.mlp_norm, self.stack),
+            self.group,
+        );
         let hidden = apply_linear(
             normed,
             self.up,
             self.lora_updates(LayerMatrix::Up, self.group),
             activation,
+            self.stack,
         );
         row_parallel_linear(
             hidden,
             self.down,
             self.lora_updates(LayerMatrix::Down, self.group),
             self.group,
+            self.stack,
         )
     }
 }
@@ -169,13 +195,17 @@ fn row_parallel_linear(
     WeightAndBias { weight, bias }: WeightAndBias<'_>,
     updates: Vec<LoraPair>,
     group: &TensorGroup,
+    stack: Stack,
 ) -> ResidualBranch {
     if group.rank_count() == 1 && !FlatBuffer::from(x.clone()).is_on_device() {
-        return (apply_linear(x, WeightAndBias { weight, bias }, updates, Activation::None), None);
+        return (
+            apply_linear(x, WeightAndBias { weight, bias }, updates, Activation::None, stack),
+            None,
+        );
     }
     (
         ops::leave_tensor_parallel(
-            apply_linear(x, WeightAndBias { weight, bias: None }, updates, Activation::None),
+            apply_linear(x, WeightAndBias { weight, bias: None }, updates, Activation::None, stack),
             group,
         ),
         bias.cloned(),
@@ -186,14 +216,15 @@ fn apply_norm(
     family: ModelFamily,
     x: Tensor<2>,
     WeightAndBias { weight, bias }: WeightAndBias<'_>,
+    stack: Stack,
 ) -> Tensor<2> {
     match (family, bias) {
         (ModelFamily::Llama(llama), _) => {
-            ops::rms_norm(x, weight.clone(), llama.norm_epsilon as f32)
+            ops::rms_norm(x, weight.clone(), llama.norm_epsilon as f32, stack)
         }
         (ModelFamily::Gpt2, bias) => {
             let bias = bias.expect("a layer norm has a bias");
-            ops::layer_norm(x, weight.clone(), bias.clone())
+            ops::layer_norm(x, weight.clone(), bias.clone(), stack)
         }
     }
 }
@@ -203,8 +234,9 @@ fn apply_linear(
     WeightAndBias { weight, bias }: WeightAndBias<'_>,
     updates: Vec<LoraPair>,
     activation: Activation,
+    stack: Stack,
 ) -> Tensor<2> {
-    ops::lora_linear(x, weight.clone(), bias.cloned(), activation, updates)
+    ops::lora_linear(x, weight.clone(), bias.cloned(), activation, updates, stack)
 }
 
 /// Computes each row's logits for this rank's vocabulary shard. `params` holds the head's
@@ -216,13 +248,17 @@ fn compute_logits(
     group: &TensorGroup,
 ) -> Tensor<2> {
     let [scale, shift @ .., weight] = params else { panic!("a head has a norm and a weight") };
-    let normed =
-        apply_norm(architecture.family, x, WeightAndBias { weight: scale, bias: shift.first() });
+    let normed = apply_norm(
+        architecture.family,
+        x,
+        WeightAndBias { weight: scale, bias: shift.first() },
+        Stack::SINGLE,
+    );
     let normed = ops::enter_tensor_parallel(normed, group);
     if architecture.tied {
         return ops::linear_transposed(normed, weight.clone());
     }
-    ops::linear(normed, weight.clone(), None, Activation::None)
+    ops::linear(normed, weight.clone(), None, Activation::None, Stack::SINGLE)
 }
 
 /// Builds the embedding block: token embeddings, plus position embeddings if the family has them.
@@ -239,7 +275,7 @@ pub(super) fn embedding(architecture: Architecture, dropout: f32) -> Block {
             width,
             &context.group,
         );
-        ops::dropout(x, dropout, "embedding", context.mode)
+        ops::dropout(x, dropout, "embedding", context.mode, Stack::SINGLE)
             .reshape([batch, sequence_length * width])
     })
 }
@@ -256,14 +292,14 @@ pub(super) fn layer(
     let specs = architecture.layer_params(index);
     let base_param_count = specs.len();
     Block::new(specs, move |tensors, input, context| {
-        let ForwardContext { mode, group, .. } = context;
+        let mode = context.mode;
         let x = input.features();
         let [batch, features] = x.dims();
         let sequence_length = features / width;
 
-        let mut params = LayerParams::new(architecture, &tensors[..base_param_count], group);
+        let mut params = LayerParams::new(architecture, &tensors[..base_param_count], context);
         if let Some(adapter) = &adapter {
-            params = params.with_adapter(adapter, &tensors[base_param_count..], *mode);
+            params = params.with_adapter(adapter, &tensors[base_param_count..], mode);
         }
 
         let heads = params.heads();
@@ -273,8 +309,9 @@ pub(super) fn layer(
 
         let x = x.reshape([batch * sequence_length, width]);
         let attend = |qkv| ops::causal_attention(qkv, &sequences, heads);
-        params.forward(x, angles.as_ref(), attend, index, dropout, *mode).reshape([batch, features])
+        params.forward(x, angles.as_ref(), attend, index, dropout, mode).reshape([batch, features])
     })
+    .stackable()
 }
 
 /// Builds the head: the final norm and the next-token logits.

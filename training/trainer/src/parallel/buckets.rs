@@ -10,14 +10,16 @@ use std::ops::Range;
 use std::time::Duration;
 
 use algorithms::ParamTable;
-use collective::{CollectiveError, LaneFold};
+use api::job::GradientPrecision;
+use collective::{CollectiveError, Subtree};
 use planner::BUCKET_BYTES;
 
-use super::data::{AssignedLane, LanePlan};
+use super::data::{CompletedLanes, LanePlan};
 use super::gradients::GradientReducer;
 use super::groups::DataGroups;
 use super::peers::{Exchange, PendingExchange};
 use super::pieces::FlatSegments;
+use super::precision::GradientFold;
 
 /// A gradient with at least this many elements is reduced on its own, because concatenating it
 /// would copy it.
@@ -26,11 +28,23 @@ const MIN_STANDALONE_LEN: usize = 1 << 18;
 struct Bucket {
     /// The bucket is full once this block's gradients arrive.
     first_block: usize,
-    /// Sums this rank's completed lanes in a fixed tree order.
-    fold: LaneFold<FlatSegments>,
-    /// The gradients of the lane that is being computed.
-    lane_gradients: FlatSegments,
+    /// For each of the bucket's blocks, sums this rank's completed lanes in a fixed tree order.
+    block_sums: Vec<GradientFold<FlatSegments>>,
     reductions: Vec<PendingReduction>,
+}
+
+impl Bucket {
+    /// Takes the sums of all blocks, for each subtree of this rank's lanes.
+    fn take_sums(&mut self) -> Vec<(Subtree, FlatSegments)> {
+        let mut block_sums = self.block_sums.iter_mut().map(GradientFold::finish);
+        let mut sums = block_sums.next().unwrap_or_default();
+        for other_sums in block_sums {
+            for ((_, sum), (_, other_sum)) in sums.iter_mut().zip(other_sums) {
+                sum.extend(other_sum);
+            }
+        }
+        sums
+    }
 }
 
 /// A reduction in flight: its ranges in the flat buffer, and the exchange that yields their sums.
@@ -41,11 +55,18 @@ pub struct GradientBuckets {
     buckets: Vec<Bucket>,
     /// The bucket of each block.
     bucket_of_block: Vec<usize>,
+    precision: GradientPrecision,
 }
 
 impl GradientBuckets {
     /// Creates the buckets for `chunks`, the block ranges that this rank computes.
-    pub fn new(table: &ParamTable, chunks: &[Range<usize>], lanes: &LanePlan) -> Self {
+    pub fn new(
+        table: &ParamTable,
+        chunks: &[Range<usize>],
+        lanes: &LanePlan,
+        precision: GradientPrecision,
+    ) -> Self {
+        let new_fold = |_block| GradientFold::new(*lanes.tree(), precision);
         let mut buckets: Vec<Bucket> = Vec::new();
         let mut bucket_of_block = vec![0; table.blocks.len()];
         for blocks in chunks {
@@ -60,15 +81,14 @@ impl GradientBuckets {
                 bucket_of_block[block..bucket_end].fill(buckets.len());
                 buckets.push(Bucket {
                     first_block: block,
-                    fold: LaneFold::new(*lanes.tree(), FlatSegments::accumulate),
-                    lane_gradients: FlatSegments::default(),
+                    block_sums: (block..bucket_end).map(new_fold).collect(),
                     reductions: Vec::new(),
                 });
                 bucket_end = block;
                 bytes = 0;
             }
         }
-        Self { buckets, bucket_of_block }
+        Self { buckets, bucket_of_block, precision }
     }
 
     /// Returns the index of the bucket that holds a block's gradients.
@@ -78,45 +98,45 @@ impl GradientBuckets {
 }
 
 impl GradientReducer for GradientBuckets {
-    /// Adds a full bucket to the sums of the earlier lanes. After the rank's last lane, starts the
-    /// reduction.
+    /// Adds the gradient to those of the earlier lanes. Once a bucket has all lanes of all its
+    /// blocks, starts its reduction.
     fn push(
         &mut self,
         block: usize,
-        gradient: FlatSegments,
-        assigned_lane: AssignedLane,
+        mut gradient: FlatSegments,
+        completed: CompletedLanes,
         lanes: &LanePlan,
         DataGroups { peers, .. }: DataGroups<'_>,
     ) -> Result<(), CollectiveError> {
+        // With one contiguous buffer, a GPU adds a lane in a single kernel launch, and sends a
+        // bucket in a single exchange.
+        let joins_segments = peers.device.gpu().is_some() && lanes.tree().lanes() > 1;
+        if joins_segments {
+            gradient = gradient.into_contiguous();
+        }
         let bucket = &mut self.buckets[self.bucket_of_block[block]];
-        bucket.lane_gradients.extend(gradient);
-        if bucket.first_block != block {
+        bucket.block_sums[block - bucket.first_block].push(completed.subtree(), gradient);
+
+        let is_full =
+            block == bucket.first_block && lanes.assigned_lanes().last() == Some(&completed.last);
+        let has_all_lanes = lanes.assigned_lanes().len() == lanes.tree().lanes() as usize;
+        if !is_full || has_all_lanes {
             return Ok(());
         }
 
-        let mut lane_gradients = std::mem::take(&mut bucket.lane_gradients);
-        if peers.device.gpu().is_some() && lanes.tree().lanes() > 1 {
-            // With one contiguous buffer, each lane sum is a single kernel launch and the exchange
-            // needs no copy.
-            lane_gradients = lane_gradients.into_contiguous();
-        }
-        bucket.fold.push(assigned_lane.lane, lane_gradients);
-
-        let has_all_lanes = lanes.assigned_lanes().len() == lanes.tree().lanes() as usize;
-        if lanes.assigned_lanes().last() == Some(&assigned_lane) && !has_all_lanes {
-            let (subtrees, sums): (Vec<_>, Vec<_>) = bucket.fold.finish().into_iter().unzip();
-            // The sums of all subtrees have the same segments.
-            let mut sums: Vec<_> = sums
-                .into_iter()
-                .map(|sum| sum.into_groups(MIN_STANDALONE_LEN).into_iter())
-                .collect();
-            while let Some((ranges, first)) = sums[0].next() {
-                let others = sums[1..].iter_mut().filter_map(|sum| sum.next().map(|group| group.1));
-                let exchange = Exchange::SumLanes(*lanes.tree(), subtrees.clone());
-                let pending =
-                    peers.start_exchange(exchange, [first].into_iter().chain(others).collect())?;
-                bucket.reductions.push((ranges, pending));
-            }
+        let (subtrees, sums): (Vec<_>, Vec<_>) = bucket.take_sums().into_iter().unzip();
+        let split_into_groups = |sum: FlatSegments| {
+            let sum = if joins_segments { sum.into_contiguous() } else { sum };
+            sum.into_groups(MIN_STANDALONE_LEN).into_iter()
+        };
+        // The sums of all subtrees have the same segments.
+        let mut sums: Vec<_> = sums.into_iter().map(split_into_groups).collect();
+        while let Some((ranges, first)) = sums[0].next() {
+            let others = sums[1..].iter_mut().filter_map(|sum| sum.next().map(|group| group.1));
+            let inputs = [first].into_iter().chain(others).collect();
+            let exchange = Exchange::SumLanes(*lanes.tree(), subtrees.clone());
+            let pending = peers.start_gradient_exchange(exchange, inputs, self.precision)?;
+            bucket.reductions.push((ranges, pending));
         }
         Ok(())
     }
@@ -128,9 +148,9 @@ impl GradientReducer for GradientBuckets {
         let mut gradients = FlatSegments::default();
         let mut total_time = Duration::ZERO;
         for bucket in &mut self.buckets {
-            // The fold still holds sums only if this rank computed every lane, so that no exchange
+            // The bucket still holds sums only if this rank computed every lane, so that no exchange
             // was needed.
-            bucket.fold.finish().into_iter().for_each(|(_, sums)| gradients.extend(sums));
+            bucket.take_sums().into_iter().for_each(|(_, sums)| gradients.extend(sums));
             for (ranges, pending) in bucket.reductions.drain(..) {
                 let (sums, time) = pending.wait()?;
                 gradients.extend(FlatSegments::from_group(&ranges, &sums[0]));
@@ -170,7 +190,12 @@ mod tests {
         ] {
             let table = table(&lengths);
             let all_blocks = 0..table.blocks.len();
-            let buckets = GradientBuckets::new(&table, std::slice::from_ref(&all_blocks), &lanes);
+            let buckets = GradientBuckets::new(
+                &table,
+                std::slice::from_ref(&all_blocks),
+                &lanes,
+                GradientPrecision::F32,
+            );
             assert_eq!(buckets.bucket_of_block, expected);
             for (index, bucket) in buckets.buckets.iter().enumerate() {
                 assert_eq!(

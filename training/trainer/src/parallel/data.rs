@@ -41,12 +41,34 @@ pub struct AssignedLane {
     pub contributes: bool,
 }
 
+/// The lanes whose gradient a backward pass completes: one, or a stack that is a subtree.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct CompletedLanes {
+    /// The last of the lanes.
+    pub last: AssignedLane,
+    /// The number of lanes.
+    pub count: u32,
+}
+
+impl CompletedLanes {
+    /// Returns the lanes' node in the summation tree.
+    pub fn subtree(self) -> Subtree {
+        Subtree { start: self.last.lane + 1 - self.count, len: self.count }
+    }
+}
+
+impl From<AssignedLane> for CompletedLanes {
+    fn from(last: AssignedLane) -> Self {
+        Self { last, count: 1 }
+    }
+}
+
 impl LanePlan {
     /// Assigns lanes to the rank at `data_rank` in its data-parallel group.
     pub fn new(batch: &BatchConfig, mesh: &Mesh, data_rank: u32) -> Self {
         let tree = LaneTree::new(batch.lanes.get());
         let max_lanes = tree.lanes().div_ceil(mesh.data_size) as usize;
-        let keeps_whole_gradients = mesh.zero_stage < 2 || mesh.shards() == 1;
+        let keeps_whole_gradients = mesh.keeps_whole_gradients();
         let rounds = if keeps_whole_gradients {
             LaneRounds { lanes_per_round: max_lanes, is_blockwise: false }
         } else {

@@ -12,7 +12,7 @@ use std::time::Duration;
 use api::job::Determinism;
 use api::lock;
 use collective::nccl::{self, Exchanges, NcclGroup, PendingExchange};
-use collective::{CollectiveError, Communicator};
+use collective::{CollectiveError, Communicator, SumFormat};
 use cuda::{Event, Gpu};
 use ops::{Device, FlatBuffer};
 
@@ -93,8 +93,12 @@ impl NcclConnection {
         exchange: Exchange,
         mut inputs: Vec<FlatBuffer>,
         lengths: Vec<usize>,
+        format: SumFormat,
     ) -> Result<EnqueuedExchange, CollectiveError> {
-        let Self { group, gpu, is_ordered, .. } = self;
+        let gpu = &self.gpu;
+        let group = self.group.clone().with_sum_format(format);
+        // NCCL's own reductions would read the words as f32.
+        let is_ordered = self.is_ordered || format != SumFormat::F32;
         let rank = group.rank().0 as usize;
 
         match &exchange {

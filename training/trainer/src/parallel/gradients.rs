@@ -6,7 +6,7 @@ use algorithms::ParamTable;
 use collective::CollectiveError;
 
 use super::buckets::GradientBuckets;
-use super::data::{AssignedLane, LanePlan};
+use super::data::{CompletedLanes, LanePlan};
 use super::groups::DataGroups;
 use super::mesh::Mesh;
 use super::pieces::FlatSegments;
@@ -14,7 +14,7 @@ use super::scatter::ShardedGradients;
 
 /// Sums one step's gradients across a data-parallel group.
 pub trait GradientReducer {
-    /// Takes a block's index and its gradients from one lane (a fixed group of microbatches).
+    /// Takes a block's index and its gradients from some lanes (fixed groups of microbatches).
     /// Starts the reduction if possible.
     ///
     /// # Errors
@@ -23,7 +23,7 @@ pub trait GradientReducer {
         &mut self,
         block: usize,
         gradient: FlatSegments,
-        assigned_lane: AssignedLane,
+        completed: CompletedLanes,
         lanes: &LanePlan,
         groups: DataGroups<'_>,
     ) -> Result<(), CollectiveError>;
@@ -50,5 +50,5 @@ pub fn create_gradient_reducer(
     }
 
     let (_, stage) = mesh.data_rank_and_stage(rank);
-    Box::new(GradientBuckets::new(table, &mesh.chunks_of(stage), lanes))
+    Box::new(GradientBuckets::new(table, &mesh.chunks_of(stage), lanes, mesh.gradient_precision))
 }

@@ -12,7 +12,7 @@ use std::ops::Range;
 
 use algorithms::{ParamTable, TransformerSizes};
 use api::JobSpec;
-use api::job::{ParallelConfig, Precision};
+use api::job::{GradientPrecision, ParallelConfig, Precision};
 use collective::Protocol;
 use planner::{LaneRounds, PipelineLayout, ShardedStep};
 
@@ -41,6 +41,8 @@ pub struct Mesh {
     pub rounds: LaneRounds,
     /// Whether the weights of matrix products are gathered in bf16.
     pub gathers_bf16: bool,
+    /// The number format in which gradients are summed.
+    pub gradient_precision: GradientPrecision,
     /// The number of ranks in a shard group.
     shard_count: u32,
     /// The distance from a rank to the rank that holds its backup.
@@ -116,6 +118,7 @@ impl Mesh {
             protocol: Protocol::Hierarchical,
             rounds: LaneRounds::SINGLE_LANES,
             gathers_bf16: false,
+            gradient_precision: parallel.gradient_precision,
             shard_count,
             backup_offset: (ranks / 2).max(1),
             has_single_host_state: false,
@@ -137,7 +140,14 @@ impl Mesh {
         }
         let Some(sizes) = sizes else { return self };
 
-        let step = ShardedStep {
+        self.rounds = self.sharded_step(spec, sizes).rounds();
+        self.gathers_bf16 = self.shard_count > 1 && spec.resources.precision == Precision::Bf16;
+        self
+    }
+
+    /// Describes a transformer's step on this mesh.
+    pub fn sharded_step(&self, spec: &JobSpec, sizes: TransformerSizes) -> ShardedStep {
+        ShardedStep {
             sizes,
             zero: self.zero_stage,
             shards: self.shard_count as usize,
@@ -148,10 +158,7 @@ impl Mesh {
             microbatches_per_lane: spec.batch.microbatches_per_lane() as usize,
             microbatch_size: spec.batch.microbatch_size() as usize,
             has_memory_limit: spec.resources.memory.is_some(),
-        };
-        self.rounds = step.rounds();
-        self.gathers_bf16 = self.shard_count > 1 && spec.resources.precision == Precision::Bf16;
-        self
+        }
     }
 
     /// Places backups so that the whole state survives the loss of one host. `hosts` holds each
@@ -202,6 +209,11 @@ impl Mesh {
     /// Returns a rank's index in its shard group.
     pub fn shard(&self, rank: u32) -> u32 {
         self.data_rank_and_stage(rank).0 % self.shard_count
+    }
+
+    /// Returns whether a rank sums all of its lanes' whole gradients before it sends any.
+    pub fn keeps_whole_gradients(&self) -> bool {
+        self.zero_stage < 2 || self.shard_count == 1
     }
 
     /// Returns whether a rank receives only its shard of the summed gradients.
@@ -370,6 +382,7 @@ mod tests {
                 protocol: Protocol::Hierarchical,
                 rounds: LaneRounds::SINGLE_LANES,
                 gathers_bf16: false,
+                gradient_precision: GradientPrecision::F32,
                 shard_count: if zero_stage == 0 { 1 } else { data_size },
                 backup_offset: 1,
                 has_single_host_state: false,

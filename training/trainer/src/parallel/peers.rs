@@ -3,12 +3,15 @@
 //! CPU ranks use shared memory or TCP, and GPU ranks use NCCL. Both sum in the same order, unless a
 //! GPU job has opted out of bitwise determinism.
 
-use std::time::Duration;
+use std::cell::Cell;
+use std::collections::HashSet;
+use std::time::{Duration, Instant};
 
 use api::Rank;
+use api::job::GradientPrecision;
 use collective::{
     CollectiveError, CollectiveQueue, Communicator, CommunicatorGuard, LaneTree, PartialSum,
-    ReduceOp, Subtree, WorkHandle,
+    Protocol, ReduceOp, Subtree, SumFormat, WorkHandle,
 };
 use ops::{Device, FlatBuffer};
 
@@ -18,8 +21,29 @@ use super::gpu::{EnqueuedExchange, NcclConnection, NcclContext};
 /// other a message at the same time without blocking.
 const MAX_MESSAGE_LEN: usize = 1 << 20;
 
+/// The maximum number of elements in one all-reduce between hosts. The link idles for half a round
+/// trip after each, so they must be long.
+const MAX_NETWORK_SUM_LEN: usize = 1 << 24;
+
 /// The buffers that an exchange has filled.
 type ExchangeResult = Result<Vec<FlatBuffer>, CollectiveError>;
+
+thread_local! {
+    static BLOCKED_TIME: Cell<Duration> = const { Cell::new(Duration::ZERO) };
+}
+
+/// Returns the total time for which exchanges between CPUs have blocked this thread.
+pub fn blocked_time() -> Duration {
+    BLOCKED_TIME.get()
+}
+
+/// Runs `wait`, and adds its duration to [`blocked_time`].
+fn count_as_blocked<R>(wait: impl FnOnce() -> R) -> R {
+    let started_at = Instant::now();
+    let result = wait();
+    BLOCKED_TIME.set(blocked_time() + started_at.elapsed());
+    result
+}
 
 /// A collective operation. Unless noted otherwise, it takes one buffer and returns one.
 #[derive(Debug)]
@@ -50,6 +74,8 @@ pub enum Exchange {
 pub enum PendingExchange {
     OnThread(WorkHandle<Vec<FlatBuffer>>),
     OnGpu(EnqueuedExchange),
+    /// An exchange of bf16 pairs, and the lengths of its unpacked results.
+    Packed(Box<Self>, Vec<usize>),
 }
 
 impl PendingExchange {
@@ -60,8 +86,14 @@ impl PendingExchange {
     /// If the group has broken.
     pub fn wait(self) -> Result<(Vec<FlatBuffer>, Duration), CollectiveError> {
         match self {
-            Self::OnThread(work) => work.wait(),
+            Self::OnThread(work) => count_as_blocked(|| work.wait()),
             Self::OnGpu(enqueued) => Ok((enqueued.results(), Duration::ZERO)),
+            Self::Packed(exchange, lengths) => {
+                let (words, duration) = exchange.wait()?;
+                let unpack =
+                    |(words, len): (FlatBuffer, usize)| words.unpack_bf16().into_f32().view(0..len);
+                Ok((words.into_iter().zip(lengths).map(unpack).collect(), duration))
+            }
         }
     }
 }
@@ -113,13 +145,47 @@ impl PeerGroup {
         exchange: Exchange,
         inputs: Vec<FlatBuffer>,
     ) -> Result<PendingExchange, CollectiveError> {
+        self.start(exchange, inputs, SumFormat::F32)
+    }
+
+    /// Like [`Self::start_exchange`], but sends and sums the values in `precision`.
+    ///
+    /// # Errors
+    /// If the group has broken.
+    pub fn start_gradient_exchange(
+        &self,
+        exchange: Exchange,
+        inputs: Vec<FlatBuffer>,
+        precision: GradientPrecision,
+    ) -> Result<PendingExchange, CollectiveError> {
+        if precision == GradientPrecision::F32 {
+            return self.start_exchange(exchange, inputs);
+        }
+
+        let lengths = self.result_lengths(&exchange, &inputs);
+        let pack = |values: FlatBuffer| {
+            let padding = FlatBuffer::zeros(values.len() % 2, &self.device);
+            FlatBuffer::concat([values, padding]).pack_bf16()
+        };
+        let words = inputs.into_iter().map(pack).collect();
+        let pending = self.start(exchange, words, SumFormat::Bf16Pairs)?;
+        Ok(PendingExchange::Packed(Box::new(pending), lengths))
+    }
+
+    fn start(
+        &self,
+        exchange: Exchange,
+        inputs: Vec<FlatBuffer>,
+        format: SumFormat,
+    ) -> Result<PendingExchange, CollectiveError> {
         let lengths = self.result_lengths(&exchange, &inputs);
         Ok(match &self.connection {
             Some(connection) => {
-                PendingExchange::OnGpu(connection.enqueue(exchange, inputs, lengths)?)
+                PendingExchange::OnGpu(connection.enqueue(exchange, inputs, lengths, format)?)
             }
             None => PendingExchange::OnThread(
-                self.queue.submit(move |group| exchange.run_on_host(group, inputs, &lengths)),
+                self.queue
+                    .submit(move |group| exchange.run_on_host(group, inputs, &lengths, format)),
             ),
         })
     }
@@ -131,8 +197,12 @@ impl PeerGroup {
     pub fn run(&self, exchange: Exchange, inputs: Vec<FlatBuffer>) -> ExchangeResult {
         let lengths = self.result_lengths(&exchange, &inputs);
         match &self.connection {
-            Some(connection) => Ok(connection.enqueue(exchange, inputs, lengths)?.results()),
-            None => exchange.run_on_host(&mut *self.lock(), inputs, &lengths),
+            Some(connection) => {
+                Ok(connection.enqueue(exchange, inputs, lengths, SumFormat::F32)?.results())
+            }
+            None => count_as_blocked(|| {
+                exchange.run_on_host(&mut *self.lock(), inputs, &lengths, SumFormat::F32)
+            }),
         }
     }
 
@@ -160,12 +230,25 @@ fn all_reduce_matches_tree(tree: &LaneTree, ranks: u32) -> bool {
     tree.lanes().is_multiple_of(ranks) && (tree.lanes() / ranks).is_power_of_two()
 }
 
+/// Returns the most elements of one in-place all-reduce.
+fn max_sum_len(group: &dyn Communicator) -> usize {
+    let hosts: HashSet<u32> = group.host_ids().into_iter().collect();
+    // Ranks that share a host retain memory for their largest call.
+    let has_one_rank_per_host = hosts.len() == group.world_size() as usize;
+    if has_one_rank_per_host && group.protocol() == Protocol::DeepPipeline {
+        MAX_NETWORK_SUM_LEN
+    } else {
+        MAX_MESSAGE_LEN
+    }
+}
+
 impl Exchange {
     fn run_on_host(
         self,
         group: &mut dyn Communicator,
         mut inputs: Vec<FlatBuffer>,
         lengths: &[usize],
+        format: SumFormat,
     ) -> ExchangeResult {
         if group.world_size() == 1 {
             return Ok(inputs);
@@ -183,9 +266,8 @@ impl Exchange {
                 return Ok(inputs);
             }
             Self::SumLanes(tree, _) if all_reduce_matches_tree(&tree, group.world_size()) => {
-                // Reduce in chunks, because a group retains memory for its largest call.
-                for message in inputs[0].host_slice_mut().chunks_mut(MAX_MESSAGE_LEN) {
-                    group.all_reduce(message.into(), ReduceOp::Sum)?;
+                for message in inputs[0].host_slice_mut().chunks_mut(max_sum_len(group)) {
+                    group.all_reduce(format.view_mut(message), ReduceOp::Sum)?;
                 }
                 return Ok(inputs);
             }
@@ -197,10 +279,14 @@ impl Exchange {
                     let range = start..lengths[0].min(start + MAX_MESSAGE_LEN);
                     let partials = subtrees.iter().zip(&parts).map(|(&subtree, part)| PartialSum {
                         subtree,
-                        data: part[range.clone()].into(),
+                        data: format.view(&part[range.clone()]),
                     });
                     sum.resize(range.len(), 0f32);
-                    group.reduce_lanes(&tree, &partials.collect::<Vec<_>>(), (&mut sum).into())?;
+                    group.reduce_lanes(
+                        &tree,
+                        &partials.collect::<Vec<_>>(),
+                        format.view_mut(&mut sum),
+                    )?;
                     parts[0][range].copy_from_slice(&sum);
                 }
                 inputs.truncate(1);
@@ -220,6 +306,7 @@ impl Exchange {
                     &subtrees_by_rank,
                     &partials,
                     shard_len,
+                    format,
                 )?;
             }
             Self::Gather => {

@@ -36,6 +36,11 @@ impl FlatSegments {
             .for_each(|(start, segment)| self.0.entry(start).or_default().accumulate(segment));
     }
 
+    /// Returns the segments, in order.
+    pub fn segments_mut(&mut self) -> impl Iterator<Item = &mut FlatBuffer> {
+        self.0.values_mut()
+    }
+
     /// Returns the elements in `range`. Copies only if they span several segments.
     ///
     /// # Panics

@@ -12,15 +12,17 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use algorithms::ParamTable;
-use collective::{CollectiveError, LaneFold, LaneTree, Protocol, Subtree};
+use api::job::GradientPrecision;
+use collective::{CollectiveError, LaneTree, Protocol, Subtree};
 use ops::FlatBuffer;
 
-use super::data::{AssignedLane, LanePlan};
+use super::data::{CompletedLanes, LanePlan};
 use super::gradients::GradientReducer;
 use super::groups::DataGroups;
 use super::mesh::{Mesh, shard_edges};
 use super::peers::{Exchange, PendingExchange};
 use super::pieces::{FlatSegments, padded_shard_len};
+use super::precision::GradientFold;
 
 /// Limits the exchanges that overlap with the backward pass, because each holds a block's whole
 /// gradient.
@@ -30,6 +32,7 @@ const MAX_IN_FLIGHT: usize = 2;
 pub struct ShardedGradients {
     tree: LaneTree,
     protocol: Protocol,
+    precision: GradientPrecision,
     /// This rank's index in its shard group.
     shard: usize,
     blocks: Vec<BlockGradient>,
@@ -44,9 +47,9 @@ struct BlockGradient {
     /// The boundaries of the shards in the flat buffer.
     edges: Vec<usize>,
     /// This rank's lanes in the current round.
-    own_lanes: LaneFold<FlatSegments>,
+    own_lanes: GradientFold<FlatSegments>,
     /// This rank's shard of the finished rounds.
-    shard_sums: LaneFold<FlatBuffer>,
+    shard_sums: GradientFold<FlatBuffer>,
     /// The sum across the shard groups, once it has started.
     replica_sum: Option<PendingExchange>,
 }
@@ -66,13 +69,14 @@ impl ShardedGradients {
     pub fn new(table: &ParamTable, tree: LaneTree, mesh: &Mesh, rank: u32) -> Self {
         let block_gradient = |block| BlockGradient {
             edges: shard_edges(table, block, mesh.shards()),
-            own_lanes: LaneFold::new(tree, FlatSegments::accumulate),
-            shard_sums: LaneFold::new(tree, FlatBuffer::accumulate),
+            own_lanes: GradientFold::new(tree, mesh.gradient_precision),
+            shard_sums: GradientFold::new(tree, mesh.gradient_precision),
             replica_sum: None,
         };
         Self {
             tree,
             protocol: mesh.protocol,
+            precision: mesh.gradient_precision,
             shard: mesh.shard(rank) as usize,
             blocks: (0..table.blocks.len()).map(block_gradient).collect(),
             pending_rounds: VecDeque::new(),
@@ -96,7 +100,9 @@ impl ShardedGradients {
                 self.exchange_time += exchange_time;
                 match self.protocol {
                     Protocol::Flat => block.add_lanes(&round.subtrees, &received[0], shard_len),
-                    Protocol::Hierarchical => block.add_sums(&round.subtrees, received, shard_len),
+                    Protocol::Hierarchical | Protocol::DeepPipeline => {
+                        block.add_sums(&round.subtrees, received, shard_len)
+                    }
                 }
             }
 
@@ -107,7 +113,8 @@ impl ShardedGradients {
                 let (subtrees, sums): (Vec<_>, Vec<_>) =
                     block.shard_sums.finish().into_iter().unzip();
                 let exchange = Exchange::SumLanes(self.tree, subtrees);
-                block.replica_sum = Some(replicas.start_exchange(exchange, sums)?);
+                block.replica_sum =
+                    Some(replicas.start_gradient_exchange(exchange, sums, self.precision)?);
             }
         }
         Ok(())
@@ -121,7 +128,7 @@ impl BlockGradient {
             // On a GPU, a view would keep the sums of the other subtrees alive.
             let needs_copy = subtrees.len() > 1 && padded_sum.is_on_device();
             let sum = padded_sum.view(0..shard_len);
-            self.shard_sums.push_subtree(subtree, if needs_copy { sum.deep_copy() } else { sum });
+            self.shard_sums.push(subtree, if needs_copy { sum.deep_copy() } else { sum });
         }
     }
 
@@ -135,18 +142,19 @@ impl BlockGradient {
             // would keep the whole receive buffer alive meanwhile, so copy the shard. A GPU needs
             // no copy if the next lane is in this buffer too, because it sums both into new memory.
             let needs_copy = lane.is_multiple_of(2) && (lane + 1 == end || !shard.is_on_device());
-            self.shard_sums.push(lane, if needs_copy { shard.deep_copy() } else { shard });
+            let leaf = Subtree { start: lane, len: 1 };
+            self.shard_sums.push(leaf, if needs_copy { shard.deep_copy() } else { shard });
         }
     }
 }
 
 impl GradientReducer for ShardedGradients {
-    /// Adds the lane to its round. After the round's last lane, starts the exchange.
+    /// Adds the lanes to their round. After the round's last lane, starts the exchange.
     fn push(
         &mut self,
         block: usize,
         mut gradient: FlatSegments,
-        assigned_lane: AssignedLane,
+        completed: CompletedLanes,
         lanes: &LanePlan,
         groups: DataGroups<'_>,
     ) -> Result<(), CollectiveError> {
@@ -156,6 +164,7 @@ impl GradientReducer for ShardedGradients {
             return Ok(());
         }
 
+        let assigned_lane = completed.last;
         let device = &groups.peers.device;
         let subtrees_by_rank = lanes.round_subtrees(assigned_lane.round);
         let own_subtrees = &subtrees_by_rank[self.shard];
@@ -165,7 +174,7 @@ impl GradientReducer for ShardedGradients {
         }
         // A rank without lanes must still pass a buffer to the exchange, which ignores its values.
         if assigned_lane.contributes || own_subtrees.is_empty() {
-            own_lanes.push(assigned_lane.lane, gradient);
+            own_lanes.push(completed.subtree(), gradient);
         }
         if !assigned_lane.ends_round {
             return Ok(());
@@ -176,13 +185,15 @@ impl GradientReducer for ShardedGradients {
             Vec::from_iter(sums.map(|(_, sum)| sum.pad_shards(edges, padded_len, device)));
         let operation = match self.protocol {
             Protocol::Flat => Exchange::AllToAll,
-            Protocol::Hierarchical => Exchange::ScatterLanes(self.tree, subtrees_by_rank.to_vec()),
+            Protocol::Hierarchical | Protocol::DeepPipeline => {
+                Exchange::ScatterLanes(self.tree, subtrees_by_rank.to_vec())
+            }
         };
         let subtrees = self.tree.merge_subtrees(subtrees_by_rank.iter().flatten());
         let exchange = if subtrees.is_empty() {
             None
         } else {
-            Some(groups.peers.start_exchange(operation, outgoing)?)
+            Some(groups.peers.start_gradient_exchange(operation, outgoing, self.precision)?)
         };
 
         let is_last = lanes.assigned_lanes().last() == Some(&assigned_lane);
@@ -259,7 +270,9 @@ mod tests {
                         let leaf = Subtree { start: assigned.lane, len: 1 };
                         let values = Vec::from_iter(range.clone().map(|i| tree_sum(leaf, i)));
                         let gradient = FlatSegments::new(range.start, [FlatBuffer::from(values)]);
-                        reducer.push(block, gradient, assigned, &plan, groups).expect("sent");
+                        reducer
+                            .push(block, gradient, assigned.into(), &plan, groups)
+                            .expect("sent");
                     }
                 }
 

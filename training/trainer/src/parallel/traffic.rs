@@ -5,7 +5,7 @@
 
 use algorithms::{ParamEntry, ParamTable, TransformerSizes, gpu_targets_per_chunk};
 use api::JobSpec;
-use api::job::Determinism;
+use api::job::{Determinism, GradientPrecision};
 use collective::traffic::{self, Traffic};
 use collective::{LaneTree, Protocol};
 
@@ -81,12 +81,16 @@ impl StepCounter<'_> {
 
     /// Counts the sums of whole gradients in a data-parallel group on `hosts`.
     fn bucket_sums(&self, stage: u32, blocks: &[usize], hosts: &[u32]) -> Vec<Traffic> {
-        let buckets =
-            GradientBuckets::new(&self.table, &self.mesh.chunks_of(stage), &self.lanes[0]);
+        let buckets = GradientBuckets::new(
+            &self.table,
+            &self.mesh.chunks_of(stage),
+            &self.lanes[0],
+            self.mesh.gradient_precision,
+        );
         let mut sent = Vec::new();
         for bucket in blocks.chunk_by(|a, b| buckets.bucket_of(*a) == buckets.bucket_of(*b)) {
             let len = bucket.iter().map(|block| self.table.block_range(*block).len()).sum();
-            sent.push(self.all_reduce(self.lanes[0].tree(), hosts, len));
+            sent.push(self.gradient_sum(hosts, len));
         }
         sent
     }
@@ -96,6 +100,7 @@ impl StepCounter<'_> {
         let shards = self.mesh.shards();
         let edges = blocks.iter().map(|block| shard_edges(&self.table, *block, shards));
         let shard_len: usize = edges.map(|edges| padded_shard_len(&edges)).sum();
+        let shard_len = self.gradient_words(shard_len);
 
         let mut sent = Vec::new();
         let lanes_by_group = self.lanes.iter().step_by(shards as usize);
@@ -105,11 +110,10 @@ impl StepCounter<'_> {
                 if subtrees.iter().all(Vec::is_empty) {
                     continue;
                 }
-                sent.extend(match self.spec.parallel.determinism {
-                    Determinism::Strict => {
-                        traffic::scatter_lanes(lanes.tree(), subtrees, group_hosts, shard_len)
-                    }
-                    Determinism::Relaxed => traffic::reduce_scatter(group_hosts, shard_len),
+                sent.extend(if self.sums_gradients_in_order() {
+                    traffic::scatter_lanes(lanes.tree(), subtrees, group_hosts, shard_len)
+                } else {
+                    traffic::reduce_scatter(group_hosts, shard_len)
                 });
             }
         }
@@ -128,7 +132,7 @@ impl StepCounter<'_> {
             for (shard, edge) in shard_edges(&self.table, block, shards).windows(2).enumerate() {
                 let replica_hosts =
                     Vec::from_iter(hosts[shard..].iter().step_by(shards as usize).copied());
-                sent.push(self.all_reduce(self.lanes[0].tree(), &replica_hosts, edge[1] - edge[0]));
+                sent.push(self.gradient_sum(&replica_hosts, edge[1] - edge[0]));
             }
         }
         sent
@@ -276,6 +280,30 @@ impl StepCounter<'_> {
             Determinism::Relaxed => traffic::all_reduce(hosts, len),
         };
         sent.into_iter().sum()
+    }
+
+    /// Counts the sum of a gradient with `len` values over all lanes.
+    fn gradient_sum(&self, hosts: &[u32], len: usize) -> Traffic {
+        let words = self.gradient_words(len);
+        let sent = if self.sums_gradients_in_order() {
+            traffic::reduce_lanes(self.lanes[0].tree(), hosts, words)
+        } else {
+            traffic::all_reduce(hosts, words)
+        };
+        sent.into_iter().sum()
+    }
+
+    /// Returns whether gradients are summed by Cohort's kernels instead of by NCCL.
+    fn sums_gradients_in_order(&self) -> bool {
+        self.spec.parallel.determinism == Determinism::Strict
+            || self.mesh.gradient_precision == GradientPrecision::Bf16
+    }
+
+    fn gradient_words(&self, len: usize) -> usize {
+        match self.mesh.gradient_precision {
+            GradientPrecision::F32 => len,
+            GradientPrecision::Bf16 => len.div_ceil(2),
+        }
     }
 
     /// Returns 2 for a block that is recomputed, which the head and a frozen embedding never are.

@@ -320,11 +320,11 @@ impl GangMember {
             }
         };
 
-        // During a rolling upgrade, some ranks may know only the older protocol.
-        let protocol = if level >= CommandSpec::LARGE_MODEL_LEVEL {
-            Protocol::Hierarchical
-        } else {
-            Protocol::Flat
+        // During a rolling upgrade, some ranks may know only an older protocol.
+        let protocol = match level {
+            CommandSpec::BF16_GRADIENTS_LEVEL.. => Protocol::DeepPipeline,
+            CommandSpec::LARGE_MODEL_LEVEL.. => Protocol::Hierarchical,
+            _ => Protocol::Flat,
         };
         let options = GroupOptions {
             job: rank_state.spec.name.clone(),

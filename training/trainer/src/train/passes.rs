@@ -5,7 +5,7 @@
 use std::time::{Duration, Instant};
 
 use algorithms::{LOSS_SUMS_LEN, LossSums, PendingLossSums};
-use api::job::PipelineSchedule;
+use api::job::{GradientPrecision, PipelineSchedule};
 use api::protocol::control::ControlSocket;
 use api::protocol::session::RankReport;
 use data::{Dataset, Microbatch};
@@ -13,8 +13,9 @@ use ops::{Device, FlatBuffer, Mode, StepKey};
 use planner::StageAction;
 
 use super::sampler::{Sampler, prepare_validation, wait_for_samples};
-use super::stage::blockwise::BlockwisePass;
+use super::stage::blockwise::{BlockPass, PassGroup};
 use super::stage::{StageHost, StagePasses};
+use super::sweeps::split_lanes;
 use super::{Trainer, missing_state_error};
 use crate::error::TrainError;
 use crate::parallel::{
@@ -258,7 +259,7 @@ impl Trainer {
             lanes: &self.lanes,
             tensor_group,
             control: &self.control,
-            completed_lane: None,
+            completed_lanes: None,
             lane_gradients: vec![FlatBuffer::default(); table.entries.len()],
             error: None,
         };
@@ -278,8 +279,11 @@ impl Trainer {
             wait_seconds: data_wait_seconds,
         };
 
-        if step.is_some() && self.mesh.rounds.is_blockwise {
-            run_rounds(&mut passes, &mut loader, work_items)?;
+        if let Some(lanes_per_sweep) = self.passes.lanes_per_sweep.filter(|_| step.is_some()) {
+            let lanes = self.lanes.assigned_lanes();
+            let sweeps =
+                split_lanes(lanes, self.lanes.tree(), lanes_per_sweep, self.passes.lanes_per_stack);
+            run_sweeps(&mut passes, &mut loader, work_items, &sweeps)?;
         } else {
             let mut reported_at = Instant::now();
             for task in stage_tasks(&pipeline, &self.mesh.tied_params(table), step.is_some(), stage)
@@ -336,19 +340,30 @@ fn run_action(
     }
 }
 
-/// Runs the microbatches of each round through the model together.
-fn run_rounds(
+/// Runs the microbatches of each sweep through the model together. `sweeps` lists the number of
+/// lanes in each stack.
+fn run_sweeps(
     passes: &mut StagePasses<'_>,
     loader: &mut BatchLoader<'_>,
     work_items: &[MicrobatchWork],
+    sweeps: &[Vec<usize>],
 ) -> Result<(), TrainError> {
-    let mut round = Vec::new();
-    for (microbatch, work) in work_items.iter().enumerate() {
-        let batch = loader.load(work)?;
-        round.push(BlockwisePass::new(microbatch, batch, loader.mode(work), work.completed_lane()));
-        if work.ends_lane && work.assigned_lane.ends_round {
-            passes.run_blockwise(std::mem::take(&mut round))?;
+    let spec = &loader.rank_state.spec;
+    let microbatches_per_lane = spec.batch.microbatches_per_lane() as usize;
+    let sums_in_bf16 = spec.parallel.gradient_precision == GradientPrecision::Bf16;
+    let mut remaining_work = work_items.iter().enumerate();
+
+    for stack_lens in sweeps {
+        let mut groups = Vec::new();
+        for &stack_len in stack_lens {
+            let mut group = Vec::new();
+            for (index, work) in remaining_work.by_ref().take(stack_len * microbatches_per_lane) {
+                let batch = loader.load(work)?;
+                group.push(BlockPass::new(index, batch, loader.mode(work), work.completed_lane()));
+            }
+            groups.push(PassGroup::new(group, sums_in_bf16));
         }
+        passes.run_sweep(groups)?;
     }
     Ok(())
 }

@@ -13,14 +13,14 @@ use api::protocol::control::ControlSocket;
 use burn::tensor::Tensor;
 use collective::CollectiveError;
 use data::{BlockInput, Microbatch};
-use ops::{FlatBuffer, Mode};
+use ops::{FlatBuffer, Mode, Stack};
 
 use super::{interrupted_error, missing_state_error};
 use crate::error::TrainError;
 use crate::parallel::{
-    AssignedLane, BlockWeights, DataGroups, FlatSegments, GradientReducer, LanePlan, Mesh,
-    StageLinks, StageMessageId, StageMessageKind, StagePayload, TensorParallelGroup, TiedParams,
-    WeightSource,
+    AssignedLane, BlockWeights, CompletedLanes, DataGroups, FlatSegments, GradientReducer,
+    LanePlan, Mesh, StageLinks, StageMessageId, StageMessageKind, StagePayload,
+    TensorParallelGroup, TiedParams, WeightSource,
 };
 use crate::recovery::rank_state::RankState;
 
@@ -131,8 +131,12 @@ impl<'a> StagePasses<'a> {
         };
 
         let sequences = batch.as_ref().and_then(Microbatch::sequences);
-        let context =
-            ForwardContext { mode, group: self.host.tensor_group.group.clone(), sequences };
+        let context = ForwardContext {
+            mode,
+            group: self.host.tensor_group.group.clone(),
+            sequences,
+            stack: Stack::SINGLE,
+        };
         let model = &self.rank_state.problem().model;
         let blocks = self.mesh.chunks[chunk].clone();
         let activations =
@@ -193,7 +197,7 @@ impl<'a> StagePasses<'a> {
             }
         }
 
-        self.host.completed_lane = completed_lane;
+        self.host.completed_lanes = completed_lane.map(CompletedLanes::from);
         let defers_weight_gradients = defers_weight_gradients
             && !tied_params.iter().any(|tie| tie.owner_chunk == chunk || tie.user_chunk == chunk);
         let mut deferred = DeferredGradients::default();
@@ -226,7 +230,7 @@ impl<'a> StagePasses<'a> {
         let Some((completed_lane, deferred)) = self.deferred_gradients.remove(&pass_id) else {
             return Ok(());
         };
-        self.host.completed_lane = completed_lane;
+        self.host.completed_lanes = completed_lane.map(CompletedLanes::from);
         let result = deferred.flush(&self.rank_state.table, &mut self.host);
         result.map_err(|PassAbandoned| self.host.take_error())
     }
@@ -269,8 +273,8 @@ pub(super) struct StageHost<'a> {
     pub(super) lanes: &'a LanePlan,
     pub(super) tensor_group: &'a TensorParallelGroup,
     pub(super) control: &'a ControlSocket,
-    /// The lane whose gradients the current backward pass completes, if any.
-    pub(super) completed_lane: Option<AssignedLane>,
+    /// The lanes whose gradients the current backward pass completes, if any.
+    pub(super) completed_lanes: Option<CompletedLanes>,
     /// Each parameter's accumulated gradient in the current lane. Empty until the first one is
     /// added.
     pub(super) lane_gradients: Vec<FlatBuffer>,
@@ -319,10 +323,10 @@ impl BlockHost for StageHost<'_> {
     fn finish_block(&mut self, block: usize) -> Result<(), PassAbandoned> {
         // Check first, so that values computed in a broken tensor group never reach other ranks.
         self.check()?;
-        let Some(completed_lane) = self.completed_lane else { return Ok(()) };
+        let Some(completed_lanes) = self.completed_lanes else { return Ok(()) };
         let gradient = self.take_gradients(block);
         let result =
-            self.gradients.push(block, gradient, completed_lane, self.lanes, self.data_groups);
+            self.gradients.push(block, gradient, completed_lanes, self.lanes, self.data_groups);
         result.map_err(|error| self.abandon(error))
     }
 }

@@ -15,7 +15,7 @@ use collective::{Protocol, ReduceOp};
 
 use super::{Trainer, loss_and_accuracy, missing_state_error};
 use crate::error::TrainError;
-use crate::parallel::Exchange;
+use crate::parallel::{Exchange, blocked_time};
 use crate::recovery::membership::Membership;
 use crate::recovery::rank_state::RankState;
 use crate::train::device_time::DeviceInstant;
@@ -114,7 +114,10 @@ impl Trainer {
         time: &mut StepTime,
     ) -> Result<(Vec<f64>, f64), TrainError> {
         let compute_start = DeviceInstant::now(rank_state.device);
+        let blocked_before = blocked_time();
         let pending = self.compute_lanes(rank_state, step, step_samples, &mut time.data)?;
+        // ZeRO and tensor parallelism also wait for other ranks between their blocks.
+        let blocked_seconds = (blocked_time() - blocked_before).as_secs_f64();
         let compute_end = DeviceInstant::now(rank_state.device);
 
         // The device now waits for the last gradients, whose reduction did not overlap with the
@@ -134,13 +137,16 @@ impl Trainer {
         let all_reduce_start = Instant::now();
         let sums = self.reduce_step_sums(&microbatch_sums, &step_samples)?;
         let norm = self.gradient_norm(rank_state, blocks.finish(&norms))?;
-        time.communication =
-            reduce_end.seconds_since(&compute_end) + all_reduce_start.elapsed().as_secs_f64();
+        time.communication = blocked_seconds
+            + reduce_end.seconds_since(&compute_end)
+            + all_reduce_start.elapsed().as_secs_f64();
         time.communication_mean = self.mean_wait_seconds;
+        time.network = self.network_wait_seconds;
         self.wait_micros = (time.communication * 1e6) as i64;
         // Report the time per lane (fixed group of microbatches), because ranks may have different
         // numbers of lanes.
-        let compute_seconds = (compute_end.seconds_since(&compute_start) - time.data).max(0.0);
+        let compute_seconds =
+            (compute_end.seconds_since(&compute_start) - time.data - blocked_seconds).max(0.0);
         self.lane_compute_micros =
             (compute_seconds / self.lanes.assigned_lanes().len() as f64 * 1e6) as i64;
         Ok((sums, norm))

@@ -204,12 +204,13 @@ fn sanitize_step_metrics(
         compute,
         communication,
         communication_mean,
+        network,
         communication_total,
         checkpoint,
     } = &mut metrics.time;
 
     let times = [total, data, compute, communication, communication_total, checkpoint];
-    for seconds in times.into_iter().chain(communication_mean) {
+    for seconds in times.into_iter().chain(communication_mean).chain(network) {
         *seconds = seconds.clamp(0.0, MAX_SECONDS);
     }
 

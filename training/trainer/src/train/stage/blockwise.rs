@@ -1,36 +1,38 @@
-//! Runs several microbatches through the model together, one block at a time.
+//! Runs a *sweep*: several microbatches pass through the model together, one block at a time.
 //!
 //! A block's weights are then gathered once for all microbatches, and its gradients are summed and
 //! sent before the next block's are computed. Each parameter's gradients are added in the same
 //! order as if the microbatches ran one after another, so the result has the same bits.
+//!
+//! The microbatches of a *stack* share one pass through each block that supports it.
 
-use algorithms::{Activations, BackwardSeed, BlockHost, ForwardContext, PassAbandoned};
+use algorithms::{Activations, BackwardSeed, BlockHost, ForwardContext, Model, PassAbandoned};
 use burn::tensor::Tensor;
 use data::{BlockInput, Microbatch};
-use ops::{FlatBuffer, Mode};
+use ops::{FlatBuffer, Mode, Stack};
 
 use super::{StageHost, StagePasses};
 use crate::error::TrainError;
-use crate::parallel::AssignedLane;
+use crate::parallel::{AssignedLane, CompletedLanes};
 use crate::train::missing_state_error;
 
-/// A microbatch on its way through the blocks.
-pub(in crate::train) struct BlockwisePass {
-    /// The microbatch's index among those of this rank.
+/// Samples that go through a block in one pass: a microbatch, or a stack of them.
+pub(in crate::train) struct BlockPass {
+    /// The first microbatch's index among those of this rank.
     microbatch: usize,
     batch: Microbatch,
     mode: Mode,
-    /// Set if this is a lane's last microbatch.
-    completed_lane: Option<AssignedLane>,
-    /// The activations of each block that awaits its backward pass.
+    stack: Stack,
+    /// Set if the pass has a lane's last microbatch.
+    completed_lanes: Option<CompletedLanes>,
+    /// The activations of each block that awaits this pass's backward pass.
     activations: Vec<Activations>,
-    /// The gradient of the last such block's output.
-    output_gradient: Option<Tensor<2>>,
     /// Gradients of tied parameters, with their entries. They wait for the block that owns them.
     tied_gradients: Vec<(usize, FlatBuffer)>,
 }
 
-impl BlockwisePass {
+impl BlockPass {
+    /// Creates the pass of one microbatch.
     pub(in crate::train) fn new(
         microbatch: usize,
         batch: Microbatch,
@@ -41,79 +43,154 @@ impl BlockwisePass {
             microbatch,
             batch,
             mode,
-            completed_lane,
+            stack: Stack::SINGLE,
+            completed_lanes: completed_lane.map(CompletedLanes::from),
             activations: Vec::new(),
-            output_gradient: None,
             tied_gradients: Vec::new(),
         }
     }
+
+    /// Joins passes, if each is a whole lane and their samples can share a tensor.
+    fn stacked(passes: &[Self], sums_in_bf16: bool) -> Option<Self> {
+        let [first, .., last] = passes else { return None };
+        if passes.iter().any(|pass| pass.completed_lanes.is_none()) {
+            return None;
+        }
+
+        let batch = Microbatch::stack(passes.iter().map(|pass| &pass.batch))?;
+        let last_lane = last.completed_lanes?.last;
+
+        Some(Self {
+            stack: Stack::new(passes.len(), sums_in_bf16),
+            completed_lanes: Some(CompletedLanes { last: last_lane, count: passes.len() as u32 }),
+            ..Self::new(first.microbatch, batch, first.mode, None)
+        })
+    }
+}
+
+/// Consecutive microbatches of a sweep, which are stacked where a block allows it.
+pub(in crate::train) struct PassGroup {
+    separate: Vec<BlockPass>,
+    stacked: Option<BlockPass>,
+    /// What the previous block has produced for each of its passes: the outputs on the way forward,
+    /// and the gradients of its inputs on the way back.
+    boundary: Vec<Tensor<2>>,
+}
+
+impl PassGroup {
+    /// Groups the microbatches of one lane, or of a complete subtree of lanes.
+    pub(in crate::train) fn new(separate: Vec<BlockPass>, sums_in_bf16: bool) -> Self {
+        let stacked = BlockPass::stacked(&separate, sums_in_bf16);
+        Self { separate, stacked, boundary: Vec::new() }
+    }
+
+    /// Returns the passes through a block, each with its rows of the boundary.
+    fn enter_block(
+        &mut self,
+        model: &Model,
+        block: usize,
+    ) -> Vec<(&mut BlockPass, Option<Tensor<2>>)> {
+        let [targets] = self.separate[0].batch.targets.dims();
+        let passes = match &mut self.stacked {
+            Some(stacked) if model.can_stack(block, targets) => std::slice::from_mut(stacked),
+            _ => &mut self.separate[..],
+        };
+
+        let mut tensors =
+            regroup_rows(std::mem::take(&mut self.boundary), passes.len()).into_iter();
+        passes.iter_mut().map(|pass| (pass, tensors.next())).collect()
+    }
+}
+
+/// Joins or splits equally large tensors, so that there are `count` of them or none.
+fn regroup_rows(mut tensors: Vec<Tensor<2>>, count: usize) -> Vec<Tensor<2>> {
+    if tensors.is_empty() || tensors.len() == count {
+        return tensors;
+    }
+    if count == 1 {
+        return vec![ops::concat_rows(tensors)];
+    }
+
+    let stacked = tensors.remove(0);
+    let [rows, _] = stacked.dims();
+    stacked.split(rows / count, 0)
 }
 
 impl StagePasses<'_> {
-    /// Runs the forward and backward passes of one round. The stage must have all blocks.
-    pub(in crate::train) fn run_blockwise(
+    /// Runs the forward and backward passes of one sweep. The stage must have all blocks.
+    pub(in crate::train) fn run_sweep(
         &mut self,
-        mut passes: Vec<BlockwisePass>,
+        mut groups: Vec<PassGroup>,
     ) -> Result<(), TrainError> {
         let blocks = 0..self.rank_state.table.blocks.len();
-        blocks.clone().try_for_each(|block| self.forward_block(block, &mut passes))?;
-        blocks.rev().try_for_each(|block| self.backward_block(block, &mut passes))
-    }
-
-    fn forward_block(
-        &mut self,
-        block: usize,
-        passes: &mut [BlockwisePass],
-    ) -> Result<(), TrainError> {
-        let model = &self.rank_state.problem().model;
-        let mut host = SingleBlockHost::new(&mut self.host, block);
-
-        for pass in passes {
-            let input = match pass.activations.last() {
-                Some(previous) => BlockInput::Features(previous.output()),
-                None => pass.batch.input.clone(),
-            };
-            let context = ForwardContext {
-                mode: pass.mode,
-                group: host.stage.tensor_group.group.clone(),
-                sequences: pass.batch.sequences(),
-            };
-
-            let blocks = block..block + 1;
-            let result =
-                Activations::forward(model, blocks, input, context, self.retention, &mut host);
-            pass.activations.push(result.map_err(|PassAbandoned| host.stage.take_error())?);
+        for block in blocks.clone() {
+            self.forward_block(block, &mut groups)?;
+            api::progress::record_chunk();
+        }
+        for block in blocks.rev() {
+            self.backward_block(block, &mut groups)?;
+            api::progress::record_chunk();
         }
         Ok(())
     }
 
-    fn backward_block(
-        &mut self,
-        block: usize,
-        passes: &mut [BlockwisePass],
-    ) -> Result<(), TrainError> {
+    fn forward_block(&mut self, block: usize, groups: &mut [PassGroup]) -> Result<(), TrainError> {
         let model = &self.rank_state.problem().model;
-        let table = &self.rank_state.table;
+        let is_head = block + 1 == model.blocks.len();
         let mut host = SingleBlockHost::new(&mut self.host, block);
 
-        for pass in passes {
-            let activations = pass.activations.pop().ok_or_else(missing_state_error)?;
-            let seed = if block + 1 == table.blocks.len() {
-                BackwardSeed::Targets(&pass.batch)
-            } else {
-                BackwardSeed::Gradient(pass.output_gradient.take().ok_or_else(missing_state_error)?)
-            };
+        for group in groups {
+            let mut outputs = Vec::new();
+            for (pass, input) in group.enter_block(model, block) {
+                let input = input.map_or_else(|| pass.batch.input.clone(), BlockInput::Features);
+                let context = ForwardContext {
+                    mode: pass.mode,
+                    group: host.stage.tensor_group.group.clone(),
+                    sequences: pass.batch.sequences(),
+                    stack: pass.stack,
+                };
 
-            host.stage.completed_lane = pass.completed_lane;
-            for (entry, gradient) in pass.tied_gradients.drain(..) {
-                host.add_gradient(entry, gradient);
+                let blocks = block..block + 1;
+                let result =
+                    Activations::forward(model, blocks, input, context, self.retention, &mut host);
+                let activations = result.map_err(|PassAbandoned| host.stage.take_error())?;
+                outputs.extend((!is_head).then(|| activations.output()));
+                pass.activations.push(activations);
             }
-            let result = activations.backward(model, table, seed, &mut host, None);
-            let (gradient, sums) = result.map_err(|PassAbandoned| host.stage.take_error())?;
+            group.boundary = outputs;
+        }
+        Ok(())
+    }
 
-            pass.output_gradient = gradient;
-            pass.tied_gradients = std::mem::take(&mut host.tied_gradients);
-            self.sums.extend(sums.map(|sums| (pass.microbatch, sums)));
+    fn backward_block(&mut self, block: usize, groups: &mut [PassGroup]) -> Result<(), TrainError> {
+        let model = &self.rank_state.problem().model;
+        let table = &self.rank_state.table;
+        let is_head = block + 1 == model.blocks.len();
+        let mut host = SingleBlockHost::new(&mut self.host, block);
+
+        for group in groups {
+            let mut input_gradients = Vec::new();
+            for (pass, output_gradient) in group.enter_block(model, block) {
+                let activations = pass.activations.pop().ok_or_else(missing_state_error)?;
+                let seed = if is_head {
+                    BackwardSeed::Targets(&pass.batch)
+                } else {
+                    BackwardSeed::Gradient(output_gradient.ok_or_else(missing_state_error)?)
+                };
+
+                host.stage.completed_lanes = pass.completed_lanes;
+                for (entry, gradient) in pass.tied_gradients.drain(..) {
+                    host.add_gradient(entry, gradient);
+                }
+                let result = activations.backward(model, table, seed, &mut host, None);
+                let (gradient, sums) = result.map_err(|PassAbandoned| host.stage.take_error())?;
+
+                input_gradients.extend(gradient);
+                pass.tied_gradients = std::mem::take(&mut host.tied_gradients);
+                let sums = sums.into_iter().flat_map(|sums| sums.unstack(pass.stack));
+                self.sums.extend((pass.microbatch..).zip(sums));
+            }
+            group.boundary = input_gradients;
         }
         Ok(())
     }
