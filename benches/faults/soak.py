@@ -3,7 +3,7 @@
 # dependencies = ["boto3", "duckdb", "matplotlib"]
 # ///
 """Soak-tests three coordinators (with roles), three workers and MinIO under a steady mixed load, with a fault every
-minute.
+minute, long store outages, and a second cluster on the store.
 
 Fails if anything acknowledged is lost, duplicated or stuck, or if a process leaks resources.
 docs/reference/tests.md describes the method.
@@ -34,9 +34,10 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 import results
 import soak_growth
-from harness.cluster import wait_until
-from soak_cluster import COORDINATORS, SLOTS, SoakCluster, UnknownOutcomeError
-from soak_load import WORKLOAD_TYPES, CommandTracker, Workload
+import soak_sharing
+from harness.cluster import free_ports, wait_until
+from soak_cluster import FIRST_LAYOUT, SECOND_LAYOUT, SLOTS, SoakCluster, UnknownOutcomeError
+from soak_load import WORKLOAD_TYPES, CommandTracker, StreamingJobs, Workload, retry
 
 FAULT_TARGETS = ["follower", "worker", "rank", "replica", "s3"]
 # The periods, as fractions of the run, in which faults also hit the leader. Outside them, coordinator n1 leads.
@@ -44,22 +45,41 @@ LEADER_FAULT_PERIODS = [(0, 2.8 / 9), (4 / 9, 4.8 / 9)]
 # Maps each target to (process to kill, process to pause). A restart frees whatever a process has leaked. Kills
 # therefore always hit the same coordinator and worker, so that leaks stay visible in the others.
 VICTIMS = {"follower": ("n3", "n2"), "worker": ("w2", "w1"), "s3": ("s3", "s3")}
+# Maps the start of each long store outage, as a fraction of the run, to the fault of MinIO. Both
+# faults occur before the first measurement window, so that buffers have reached their peak by then.
+LONG_OUTAGES = {0.8 / 9: "kill", 1.8 / 9: "pause", 5.8 / 9: "kill"}
+# The length of those outages in a full run. It exceeds `recovery.hang_min`, `worker.stop_timeout`
+# and `store.patience`, none of which may end a job that waits for the store.
+LONG_OUTAGE_SECONDS = 200
+FULL_RUN_MINUTES = 90
 SAMPLE_SECONDS = 3
 SETTLE_TIMEOUT_SECONDS = 300
 
 
 class SoakRun:
-    def __init__(self, cluster: SoakCluster, given: argparse.Namespace) -> None:
+    def __init__(
+        self, cluster: SoakCluster, second_cluster: SoakCluster, given: argparse.Namespace
+    ) -> None:
+        # Faults hit only the first cluster and the store.
         self.cluster = cluster
+        self.clusters = [cluster, second_cluster]
         self.given = given
         self.dice = random.Random(given.seed)
-        self.programs = CommandTracker(cluster)
-        self.works = [workload_type(cluster, self.programs) for workload_type in WORKLOAD_TYPES]
+
+        programs = CommandTracker(cluster)
+        second_programs = CommandTracker(second_cluster)
+        self.trackers = [programs, second_programs]
+        self.works = [workload_type(cluster, programs) for workload_type in WORKLOAD_TYPES]
+        self.streaming_jobs = next(it for it in self.works if isinstance(it, StreamingJobs))
+        self.works += soak_sharing.create_workloads(programs, second_programs)
+
         self.began = time.monotonic()
         self.over = threading.Event()
         self.samples: list[soak_growth.ProcessSample] = []
         # When each fault was injected, as a fraction of the run.
         self.faults: list[float] = []
+        # For each long outage, what a streaming job showed at its end.
+        self.outage_reasons: list[str] = []
         self.wrong: list[str] = []
         self.unknown: collections.Counter[str] = collections.Counter()
 
@@ -127,14 +147,34 @@ class SoakRun:
             name = wait_until("a leader", cluster.leader)
 
         self.log(f"{action} the {target} {name} for {seconds:.0f} s")
+        with self.interrupt(action, name):
+            time.sleep(seconds)
+
+    @contextlib.contextmanager
+    def interrupt(self, action: str, name: str) -> Iterator[None]:
+        """Keeps a process killed or paused during the block."""
         self.faults.append(self.part())
         if action == "kill":
-            cluster.kill(name)
-            time.sleep(seconds)
-            cluster.start(name)
+            self.cluster.kill(name)
+            yield
+            self.cluster.start(name)
         else:
-            with cluster.pause(name):
-                time.sleep(seconds)
+            with self.cluster.pause(name):
+                yield
+
+    def inject_long_outage(self, action: str) -> None:
+        """Makes the store unavailable while a job streams from it."""
+        scaled_seconds = LONG_OUTAGE_SECONDS * self.given.minutes / FULL_RUN_MINUTES
+        seconds = self.given.outage_seconds or scaled_seconds
+        job = wait_until("a streaming job", self.streaming_jobs.find_training_job)
+
+        self.log(f"{action} the store for {seconds:.0f} s, while `{job}` streams")
+        with self.interrupt(action, "s3"):
+            time.sleep(seconds)
+            record = retry(lambda: self.cluster.ask(f"get job {job}"))[-1]
+
+        self.outage_reasons.append(record["status"]["reason"])
+        self.log(f"`{job}` was {record['state']}: {record['status']['reason']}")
 
     def inject_task_fault(self, action: str, role: str, seconds: float) -> bool:
         for pid in self.cluster.tasks(role, "w1", "w2")[:1]:
@@ -164,6 +204,7 @@ class SoakRun:
         duration = 60 * self.given.minutes
         leader_faults = self.shuffled_faults(["leader"])
         other_faults = self.shuffled_faults(FAULT_TARGETS)
+        outage_end = self.began
         for fault_index in range(int(duration / interval)):
             fault_time = (fault_index + 0.5) * interval
             may_hit_leader = any(
@@ -181,12 +222,26 @@ class SoakRun:
             )
             seconds = self.dice.uniform(1, min(20, interval / 2))
 
+            if self.began + fault_time < outage_end:
+                continue
+
             time.sleep(max(0, self.began + fault_time - time.monotonic()))
             if self.part() >= 1:
                 break
 
             self.restart_exited_processes()
-            self.inject_fault(action, target, seconds)
+            outage_actions = [
+                outage_action
+                for start, outage_action in LONG_OUTAGES.items()
+                if fault_time - interval < start * duration <= fault_time
+            ]
+            if outage_actions:
+                # An outage replaces the faults that are due during it.
+                self.inject_long_outage(outage_actions[0])
+                outage_end = time.monotonic()
+            else:
+                self.inject_fault(action, target, seconds)
+
             if not any(
                 low <= (fault_time + interval) / duration < high
                 for low, high in LEADER_FAULT_PERIODS
@@ -198,10 +253,12 @@ class SoakRun:
         time.sleep(max(0, self.began + duration - time.monotonic()))
 
     def restart_exited_processes(self) -> None:
-        for name, process in self.cluster.processes.items():
-            if process.poll() is not None:
-                self.record_error(f"{name} has ended by itself, with {process.returncode}")
-                self.cluster.start(name)
+        for cluster in self.clusters:
+            for name, process in cluster.processes.items():
+                if process.poll() is not None:
+                    label = cluster.layout.label + name
+                    self.record_error(f"{label} has ended by itself, with {process.returncode}")
+                    cluster.start(name)
 
     def load(self) -> None:
         threads = [threading.Thread(target=self.watch, daemon=True)]
@@ -227,11 +284,9 @@ class SoakRun:
         self.restart_exited_processes()
 
     def cpu_seconds(self) -> float:
-        """Returns the CPU time of this script, the cluster's processes, and their exited children."""
-        pids = [
-            os.getpid(),
-            *(it.pid for it in self.cluster.processes.values() if it.poll() is None),
-        ]
+        """Returns the CPU time of this script, the clusters' processes, and their exited children."""
+        processes = [it for cluster in self.clusters for it in cluster.processes.values()]
+        pids = [os.getpid(), *(it.pid for it in processes if it.poll() is None)]
         stats = [Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split() for pid in pids]
         # The four fields are utime, stime, cutime and cstime.
         return sum(int(it) for stat in stats for it in stat[11:15]) / os.sysconf("SC_CLK_TCK")
@@ -243,7 +298,9 @@ class SoakRun:
         try:
             kinds = ["job", "command", "tuning", "pipeline-run"]
             unfinished = [
-                it for kind in kinds for it in cluster.ask(f"get {kind} {unfinished_filter}")
+                record
+                for each_cluster, kind in itertools.product(self.clusters, kinds)
+                for record in each_cluster.ask(f"get {kind} {unfinished_filter}")
             ]
             unsettled = [
                 f"{it['kind']} `{it['id']}`: {it['status']['reason']}" for it in unfinished
@@ -270,15 +327,17 @@ class SoakRun:
         stuck = self.rest()
 
         self.log("kill all coordinators, so that only what they have stored is compared")
-        for name in COORDINATORS:
-            self.cluster.kill(name)
-        for name in COORDINATORS:
-            self.cluster.start(name)
+        for cluster in self.clusters:
+            for name in cluster.layout.coordinators:
+                cluster.kill(name)
+            for name in cluster.layout.coordinators:
+                cluster.start(name)
         stuck += self.rest()
         for text in stuck:
             self.log(f"STUCK: {text}")
 
-        self.programs.load()
+        for tracker in self.trackers:
+            tracker.load()
         differences = []
         for workload in self.works:
             workload_differences = workload.differences()
@@ -298,6 +357,13 @@ class SoakRun:
             note = f"{len(workload.sent) - len(workload.acknowledged)} more with an unknown outcome"
             results.figure(f"acknowledged {workload.name}", len(workload.acknowledged), note=note)
         results.figure("faults", len(self.faults))
+
+        waiting_count = self.outage_reasons.count("waiting for the store")
+        note = f"of {len(self.outage_reasons)}"
+        results.figure(
+            "long outages that a streaming job waited out", waiting_count, at_least=1, note=note
+        )
+        soak_sharing.check_ids(*self.clusters)
 
         results.check("nothing is lost, changed or there twice", not differences)
         results.check("nothing is stuck", not stuck)
@@ -338,8 +404,11 @@ def find_minio() -> Path:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("cluster", type=Path, help="the path of the program")
-    parser.add_argument("--minutes", type=float, default=90, help="of load; default: 90")
+    parser.add_argument(
+        "--minutes", type=float, default=FULL_RUN_MINUTES, help="of load; default: 90"
+    )
     parser.add_argument("--fault-seconds", type=float, default=60, help="default: 60")
+    parser.add_argument("--outage-seconds", type=float, help="default: 200 in a run of 90 minutes")
     parser.add_argument("--seed", type=int, default=1, help="of the faults; default: 1")
     parser.add_argument("--plot", type=Path, default=Path("soak.png"), help="default: soak.png")
     args = parser.parse_args()
@@ -351,9 +420,21 @@ def main() -> None:
     folder.chmod(0o755)
     print(f"the logs, samples and data are in {folder}, which stays after a miss", file=sys.stderr)
 
-    with contextlib.closing(SoakCluster(args.cluster.resolve(), minio, folder)) as cluster:
+    program = args.cluster.resolve()
+    [s3_port] = free_ports(1)
+    (folder / "second").mkdir()
+
+    with contextlib.ExitStack() as stack:
+        cluster = SoakCluster(program, folder, FIRST_LAYOUT, s3_port)
+        stack.callback(cluster.close)
+        cluster.start_store(minio)
         cluster.open()
-        run = SoakRun(cluster, args)
+
+        second_cluster = SoakCluster(program, folder / "second", SECOND_LAYOUT, s3_port)
+        stack.callback(second_cluster.close)
+        second_cluster.open()
+
+        run = SoakRun(cluster, second_cluster, args)
         run.load()
         soak_growth.plot(run.samples, args.minutes, run.faults, args.plot)
         soak_growth.check_growth(run.samples)

@@ -10,6 +10,7 @@ import shlex
 import signal
 import subprocess
 from collections.abc import Iterator
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -25,7 +26,8 @@ USERS = ["ann", "bob"]
 STORE_PREFIX = "cluster"
 PROJECT_FILES_PREFIX = f"{STORE_PREFIX}/files/projects/{PROJECT}"
 UNAVAILABLE_EXIT_CODE = 5
-CALL_TIMEOUT_SECONDS = 240
+# Outlasts a long store outage.
+CALL_TIMEOUT_SECONDS = 400
 
 
 class UnknownOutcomeError(Exception):
@@ -36,15 +38,39 @@ class UnexpectedResponseError(Exception):
     """The cluster gave a response that no injected fault explains."""
 
 
-class SoakCluster(Cluster):
-    """Three coordinators, three workers and MinIO on loopback."""
+@dataclass(frozen=True)
+class ClusterLayout:
+    """What distinguishes the two clusters on the store."""
 
-    def __init__(self, program: Path, minio: Path, folder: Path) -> None:
+    coordinators: list[str]
+    # The slots of each worker.
+    slots: dict[str, int]
+    # Starts the names of the cluster's workloads and processes in messages.
+    label: str = ""
+    # Is added to the numbers from which results are computed. Work of the same name then has a
+    # different result in each cluster, so an overwritten object is noticed.
+    value_offset: int = 0
+
+
+FIRST_LAYOUT = ClusterLayout(COORDINATORS, SLOTS)
+SECOND_LAYOUT = ClusterLayout(["n1"], {"w1": 6}, "second cluster's ", 100_001)
+
+
+class SoakCluster(Cluster):
+    """Coordinators and workers on loopback, whose store is in MinIO."""
+
+    def __init__(self, program: Path, folder: Path, layout: ClusterLayout, s3_port: int) -> None:
         super().__init__(program, folder)
-        # One port for S3, then three each for the coordinators' gRPC, HTTP and web apps.
-        s3_port, *ports = free_ports(10)
-        self.grpc = [f"127.0.0.1:{port}" for port in ports[:3]]
-        self.ports = dict(zip(COORDINATORS, ports[3:6], strict=True))
+        self.layout = layout
+        self.s3_port = s3_port
+
+        node_count = len(layout.coordinators)
+        ports = free_ports(3 * node_count)
+        grpc_ports = ports[0::3]
+        http_ports = ports[1::3]
+        app_ports = ports[2::3]
+        self.grpc = [f"127.0.0.1:{port}" for port in grpc_ports]
+        self.ports = dict(zip(layout.coordinators, http_ports, strict=True))
         self.s3 = object_stores.client(f"http://127.0.0.1:{s3_port}")
         # The name of the paused process, if any.
         self.paused = ""
@@ -65,29 +91,31 @@ class SoakCluster(Cluster):
             "MINIO_ROOT_PASSWORD": object_stores.SECRET,
         }
         self.env |= {"MINIO_UPDATE": "off", "MINIO_BROWSER": "off"}
-        minio_arguments = f"server --quiet --address 127.0.0.1:{s3_port} --certs-dir certs minio"
-        self.command_lines = {"s3": [str(minio), *minio_arguments.split()]}
+        self.command_lines: dict[str, list[str]] = {}
 
         members = [f'{{ node = {n}, address = "{it}" }}' for n, it in enumerate(self.grpc, 1)]
-        for index, name in enumerate([*COORDINATORS, *SLOTS]):
+        for index, name in enumerate([*layout.coordinators, *layout.slots]):
+            node_index = index % node_count
             (folder / f"{name}.toml").write_text(f"""
                 cluster = {{ dir = "{folder}/{name}", token_file = "{folder}/token" }}
-                coordinator.node = {index % 3 + 1}
+                coordinator.node = {node_index + 1}
                 coordinator.members = [{", ".join(members)}]
                 # So both happen several times in each window, and between two changes of the leader.
                 coordinator.snapshot_entries = 2000
                 coordinator.archive_after = "1m"
                 worker.name = "{name}"
-                worker.slots = {SLOTS.get(name, 0)}
+                worker.slots = {layout.slots.get(name, 0)}
                 worker.labels.name = "{name}"
-                http.listen = "127.0.0.1:{ports[3 + index % 3]}"
-                http.apps_port = {ports[6 + index % 3]}
+                # With a cache, only the first streaming job would read from the store.
+                worker.stream_cache_size = "0B"
+                http.listen = "127.0.0.1:{http_ports[node_index]}"
+                http.apps_port = {app_ports[node_index]}
                 store.uri = "s3://{object_stores.BUCKET}/{STORE_PREFIX}"
                 store.s3.endpoint = "http://127.0.0.1:{s3_port}"
                 store.s3.access_key_id = "{object_stores.KEY}"
                 store.s3.secret_access_key = "{object_stores.SECRET}"
             """)
-            role = "worker" if name in SLOTS else "coordinator"
+            role = "worker" if name in layout.slots else "coordinator"
             self.command_lines[name] = [self.program, "--config", f"{folder}/{name}.toml", role]
 
     def start(self, name: str) -> None:
@@ -108,10 +136,15 @@ class SoakCluster(Cluster):
         parents = [self.processes[name].pid for name in workers]
         return [pid for parent in parents for pid in children_of(parent, role.encode())]
 
-    def open(self) -> None:
+    def start_store(self, minio: Path) -> None:
+        """Starts MinIO as this cluster's process `s3`, and creates the bucket."""
+        arguments = f"server --quiet --address 127.0.0.1:{self.s3_port} --certs-dir certs minio"
+        self.command_lines["s3"] = [str(minio), *arguments.split()]
         self.start("s3")
         object_stores.retry_until_ready(lambda: self.s3.create_bucket(Bucket=object_stores.BUCKET))
-        for name in [*COORDINATORS, *SLOTS]:
+
+    def open(self) -> None:
+        for name in [*self.layout.coordinators, *self.layout.slots]:
             self.start(name)
         wait_until("a leader", self.leader)
 
@@ -152,7 +185,9 @@ class SoakCluster(Cluster):
             raise UnknownOutcomeError(f"no end within {CALL_TIMEOUT_SECONDS} s") from None
 
         if result.returncode:
-            last_line = (result.stderr.strip() or result.stdout.strip()).rpartition("\n")[2]
+            # A hint may follow the error.
+            lines = (result.stderr.strip() or result.stdout.strip()).splitlines()
+            last_line = next((it for it in reversed(lines) if not it.startswith("hint:")), "")
             error_type = (
                 UnknownOutcomeError
                 if result.returncode == UNAVAILABLE_EXIT_CODE
@@ -189,7 +224,7 @@ class SoakCluster(Cluster):
         return {key: float(value) for key, _, value in pairs}
 
     def leader(self) -> str | None:
-        gauges_by_node = {name: self.gauges(name) for name in COORDINATORS if name != self.paused}
+        gauges_by_node = {name: self.gauges(name) for name in self.ports if name != self.paused}
         leaders = [name for name, it in gauges_by_node.items() if it.get("cohort_raft_is_leader")]
         return max(leaders, key=lambda name: gauges_by_node[name]["cohort_raft_term"], default=None)
 

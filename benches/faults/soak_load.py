@@ -5,7 +5,9 @@ import csv
 import functools
 import json
 import random
+import re
 import socket
+import string
 import tempfile
 import threading
 import time
@@ -78,7 +80,13 @@ def group_by_key(pairs: Iterable[tuple[Any, T]]) -> dict[Any, list[T]]:
 
 
 def numeric_suffix(name: str) -> int:
-    return int(name.rpartition("-")[2])
+    return int(name.removeprefix(name.rstrip(string.digits)))
+
+
+def group_by_number(prefix: str, records: Iterable[Any]) -> dict[int, list[Any]]:
+    """Groups the records whose name is `prefix` and a number by that number."""
+    matching = (it for it in records if it["name"].rstrip(string.digits) == prefix)
+    return group_by_key((numeric_suffix(it["name"]), it) for it in matching)
 
 
 class CommandTracker:
@@ -121,14 +129,18 @@ class CommandTracker:
         run_json = self.cluster.ask
         self.check_succeeded(record)
 
-        last_generation = record["status"]["generation"]
         starts = sorted(self.starts[name])
-        expect(f"generations of `{name}` that started", starts, sorted({*starts, last_generation}))
-        expect(f"last start of `{name}`", starts[-1], last_generation)
+        expect(f"generations of `{name}` that started", starts, sorted(set(starts)))
+        # A program that had finished before its worker was killed does not run again, so the last
+        # generation may only have stored its results.
+        last_start = starts[-1]
+        expect(
+            f"start of `{name}` after its end", last_start > record["status"]["generation"], False
+        )
         expect(f"metrics of `{name}`", record["status"]["metrics"], {"loss": number})
         expect(f"models of `{name}`", len(self.models[record["name"]]), 1)
 
-        lines = run_json(f"logs {name} --generation {last_generation}")
+        lines = run_json(f"logs {name} --generation {last_start}")
         stdout_lines = [it["text"] for it in lines if it["stream"] == "stdout"]
         expect(
             f"log of `{name}`", stdout_lines, [f"{number} {it + 1}" for it in range(LOG_LINE_COUNT)]
@@ -139,6 +151,17 @@ class CommandTracker:
             content = Path(folder, "files/output/text").read_text()
         expect(f"output of `{name}`", content, f"output {number}\n")
         self.check_model(self.models[record["name"]][0]["id"], number)
+
+    def check_weights(self, job: Any, weights: str) -> None:
+        """Checks that a job has succeeded, and that its model and last checkpoint have this SHA-256."""
+        self.check_succeeded(job)
+        models = [it["spec"]["files"]["fact"] for it in self.models[job["name"]]]
+        expect("models", [it["sha256"] for it in models], [weights])
+
+        with tempfile.TemporaryDirectory(dir=self.cluster.folder) as folder:
+            self.cluster.ask(f"export {job['name']} --format safetensors -o {folder}/model")
+            exported = self.cluster.ask(f"checkpoint export {job['id']} -o {folder}/checkpoint")
+        expect("weights of the last checkpoint", exported[-1]["sha256"], weights)
 
     def check_model(self, model: str, number: int) -> None:
         with tempfile.TemporaryDirectory(dir=self.cluster.folder) as folder:
@@ -160,7 +183,10 @@ class Workload:
     at_once = 2
 
     def __init__(self, cluster: SoakCluster, programs: CommandTracker) -> None:
-        self.cluster, self.programs, self.name = cluster, programs, type(self).__name__.lower()
+        self.cluster = cluster
+        self.programs = programs
+        class_words = re.findall("[A-Z][a-z]*", type(self).__name__)
+        self.name = cluster.layout.label + " ".join(class_words).lower()
         self.sent: set[int] = set()
         # Maps each acknowledged operation to the time of its acknowledgement.
         self.acknowledged: dict[int, float] = {}
@@ -186,6 +212,10 @@ class Workload:
         # Return how many copies of the operation's result may exist: exactly one if it was acknowledged, at most
         # one if it was only sent, and otherwise none.
         return {1} if number in self.acknowledged else {0, 1} if number in self.sent else {0}
+
+    def value(self, number: int) -> int:
+        """Returns the number that determines an operation's result in this cluster."""
+        return number + self.cluster.layout.value_offset
 
     def acknowledge(self, number: int) -> None:
         self.acknowledged[number] = time.monotonic()
@@ -219,6 +249,7 @@ class Commands(Workload):
     """Runs commands, and deletes every fifth after it finishes."""
 
     seconds = 2.5
+    name_prefix = "command-"
     at_once = 4
 
     def prepare(self) -> None:
@@ -226,12 +257,13 @@ class Commands(Workload):
         self.deleted: dict[int, bool] = {}
 
     def do(self, number: int) -> None:
-        created = self.cluster.ask(f"run -d --name command-{number} -- bash work.sh {number}")[-1]
+        name = f"{self.name_prefix}{number}"
+        created = self.cluster.ask(f"run -d --name {name} -- bash work.sh {self.value(number)}")[-1]
         self.acknowledge(number)
         self.cluster.ask(f"logs -f {created['id']}")
         self.cluster.ask(f"follow {created['id']}")
 
-        if number % 5 == 0:
+        if self.value(number) % 5 == 0:
             self.deleted[number] = False
             self.cluster.ask(f"delete --kind command {created['id']}")
             self.deleted[number] = True
@@ -243,14 +275,14 @@ class Commands(Workload):
 
     def find(self) -> dict[int, list[Any]]:
         top_level_commands = (self.programs.commands[it] for it in self.programs.children[None])
-        return group_by_key((numeric_suffix(it["name"]), it["id"]) for it in top_level_commands)
+        return group_by_number(self.name_prefix, top_level_commands)
 
     def check(self, number: int, found: Any) -> None:
-        self.programs.check(found, number)
+        self.programs.check(found["id"], self.value(number))
 
     def damage(self) -> int:
         number = min(set(self.acknowledged) - set(self.deleted))
-        self.delete_objects(f"{STORE_PREFIX}/jobs/{self.find()[number][0]}/logs/")
+        self.delete_objects(f"{STORE_PREFIX}/jobs/{self.find()[number][0]['id']}/logs/")
         return number
 
 
@@ -260,43 +292,44 @@ class Jobs(Workload):
     seconds = 15
     steps = 200
     seeds = 3
+    name_prefix = "job-"
+
+    def prepare_data(self) -> str:
+        """Writes the training data, and returns the job file."""
+        (self.cluster.data / "text.txt").write_bytes(object_stores.TRAINING_TEXT)
+        return object_stores.JOB_TOML.format(uri=self.cluster.data / "text.txt")
 
     def prepare(self) -> None:
-        (self.cluster.data / "text.txt").write_bytes(object_stores.TRAINING_TEXT)
-        file = self.cluster.folder / "job.toml"
-        file.write_text(object_stores.JOB_TOML.format(uri=self.cluster.data / "text.txt"))
+        file = self.cluster.folder / f"{type(self).__name__}.toml"
+        file.write_text(self.prepare_data())
         self.submit = f"submit {file} --set stop.max_steps={self.steps} --set checkpoint.keep=1"
         self.weights = [
             self.cluster.ask(f"{self.submit} --set seed={seed} --follow")[-1]["sha256"]
             for seed in range(self.seeds)
         ]
 
+    def seed(self, number: int) -> int:
+        return self.value(number) % self.seeds
+
+    def submit_job(self, number: int) -> str:
+        name = f"{self.name_prefix}{number}"
+        overrides = f"--set name={name} --set seed={self.seed(number)} --set resources.ranks=2"
+        return str(self.cluster.ask(f"{self.submit} {overrides}")[-1]["job"])
+
     def do(self, number: int) -> None:
-        overrides = (
-            f"--set name=job-{number} --set seed={number % self.seeds} --set resources.ranks=2"
-        )
-        job = self.cluster.ask(f"{self.submit} {overrides}")[-1]["job"]
+        job = self.submit_job(number)
         self.acknowledge(number)
         self.cluster.ask(f"follow {job}")
 
     def find(self) -> dict[int, list[Any]]:
-        jobs = self.cluster.ask("get job --filter 'name contains job-'")
-        return group_by_key((numeric_suffix(it["name"]), it) for it in jobs)
+        jobs = self.cluster.ask(f"get job --filter 'name contains {self.name_prefix}'")
+        return group_by_number(self.name_prefix, jobs)
 
     def check(self, number: int, found: Any) -> None:
-        self.programs.check_succeeded(found)
-        weights = self.weights[number % self.seeds]
-        job = found["id"]
-        models = [it["spec"]["files"]["fact"] for it in self.programs.models[found["name"]]]
-        expect("models", [it["sha256"] for it in models], [weights])
-
-        with tempfile.TemporaryDirectory(dir=self.cluster.folder) as folder:
-            self.cluster.ask(f"export {found['name']} --format safetensors -o {folder}/model")
-            checkpoint = self.cluster.ask(f"checkpoint export {job} -o {folder}/checkpoint")[-1]
-        expect("weights of the last checkpoint", checkpoint["sha256"], weights)
+        self.programs.check_weights(found, self.weights[self.seed(number)])
 
         points = self.cluster.run_as_user(
-            ["metrics", job, "--csv", "-m", "train:loss"]
+            ["metrics", found["id"], "--csv", "-m", "train:loss"]
         ).splitlines()
         steps = {int(it["step"]) for it in csv.DictReader(points)}
         # A killed rank loses the metric points that it has not sent yet, so after a restart only the last step is
@@ -306,10 +339,51 @@ class Jobs(Workload):
         )
         expect("steps without a point", sorted(set(required_steps) - steps), [])
 
-    def damage(self) -> int:
+    def damage(self) -> int | None:
+        if not self.acknowledged:
+            return None
+
         number = min(self.acknowledged)
         self.delete_objects(f"{STORE_PREFIX}/jobs/{self.find()[number][0]['id']}/checkpoints/")
         return number
+
+
+class StreamingJobs(Jobs):
+    """Trains on shards that the ranks stream from S3."""
+
+    seconds = 30
+    steps = 600
+    name_prefix = "stream-"
+    shard_count = 3
+
+    def prepare_data(self) -> str:
+        prefix = f"{PROJECT_FILES_PREFIX}/{type(self).__name__}"
+        for shard in range(self.shard_count):
+            # All lines differ, so a chunk that is skipped or read twice changes the weights.
+            text_file = self.cluster.data / f"shard-{shard}.txt"
+            text_file.write_text("".join(f"line {it} of shard {shard}\n" for it in range(600)))
+
+            with tempfile.TemporaryDirectory(dir=self.cluster.folder) as folder:
+                pack = f"{folder}/shard.pack"
+                self.cluster.ask(f"data pack {text_file} --output {pack}")
+                self.cluster.s3.upload_file(pack, object_stores.BUCKET, f"{prefix}/{shard}.pack")
+
+        job_file = object_stores.JOB_TOML.format(uri=f"s3://{object_stores.BUCKET}/{prefix}/")
+        return f"{job_file}channels.train.stream = true\n"
+
+    def check(self, number: int, found: Any) -> None:
+        super().check(number, found)
+        reports = {it["channel"]: it for it in found["status"]["data"]}
+        expect("whether the data was streamed", reports["train"].get("streamed"), True)
+
+    def find_training_job(self) -> str | None:
+        """Returns the id of a job that is in the first half of its steps, if there is one."""
+        running_filter = f"--filter 'name contains {self.name_prefix} and state = running'"
+        for job in retry(lambda: self.cluster.ask(f"get job {running_filter}")):
+            checkpoint = job["status"]["checkpoint"]
+            if not checkpoint or checkpoint["step"] < self.steps / 2:
+                return str(job["id"])
+        return None
 
 
 class Searches(Workload):
@@ -595,4 +669,15 @@ class Lists(Workload):
         return []
 
 
-WORKLOAD_TYPES = [Requests, Updates, Jobs, Commands, Searches, Pipelines, Features, Runs, Lists]
+WORKLOAD_TYPES = [
+    Requests,
+    Updates,
+    Jobs,
+    StreamingJobs,
+    Commands,
+    Searches,
+    Pipelines,
+    Features,
+    Runs,
+    Lists,
+]
