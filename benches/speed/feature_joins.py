@@ -3,13 +3,15 @@
 and `pandas.merge_asof`.
 
 The tools run alternately, each reading Parquet files and producing the joined table. Cohort's times cover whole
-commands on a running cluster. Feast's time covers `get_historical_features` with its default offline store,
-excluding imports. Requires feast, unless run with `--feast ''`.
+commands on a running cluster, and pandas' time a whole process. Both write the result as Parquet. Feast's time covers
+`get_historical_features` with its default offline store, excluding imports. Requires feast, unless run with
+`--feast ''`.
 """
 
 import argparse
 import importlib
 import os
+import subprocess
 import sys
 import tempfile
 import time
@@ -30,6 +32,14 @@ from harness.cluster import Cluster
 FEATURES = ["a", "b", "c", "d"]
 DAYS = 7
 MAX_LOAD_SECONDS = 9.8
+JOIN_TARGETS = {"pandas": 1}
+PANDAS_SCRIPT = """
+import pandas
+rows = pandas.read_parquet("rows.parquet").sort_values("event_timestamp")
+events = pandas.read_parquet("events.parquet").sort_values("event_timestamp")
+joined = pandas.merge_asof(rows, events, on="event_timestamp", by="user")
+joined.to_parquet("pandas.parquet")
+"""
 
 
 def generate_table(seed: int, rows: int, id_count: int, first_day: int) -> Any:
@@ -95,16 +105,19 @@ def compare(args: argparse.Namespace, cluster: Cluster) -> None:
     def read_table(name: str) -> Any:
         return pandas.read_parquet(folder / f"{name}.parquet")
 
-    def join_with_pandas() -> Any:
-        sides = [read_table(it).sort_values("event_timestamp") for it in ("rows", "events")]
-        return pandas.merge_asof(sides[0], sides[1], on="event_timestamp", by="user")
+    def join_with_pandas() -> None:
+        subprocess.run([sys.executable, "-c", PANDAS_SCRIPT], cwd=folder, env=env, check=True)
 
     def join_with_feast(store: Any) -> Any:
         names = [f"users:{it}" for it in FEATURES]
         return store.get_historical_features(read_table("rows"), names).to_df()
 
-    # The first command installs DuckDB.
+    # Neither side is timed while it installs or compiles its modules.
+    env = os.environ | {"PYTHONPYCACHEPREFIX": str(folder / "bytecode")}
+    env.pop("PYTHONDONTWRITEBYTECODE", None)
+    join_with_pandas()
     run_features("sql", "SELECT 1")
+
     load_seconds = []
     row_counts = []
     for group in (f"users{round_index}" for round_index in range(args.rounds)):
@@ -136,18 +149,15 @@ def compare(args: argparse.Namespace, cluster: Cluster) -> None:
             elapsed, joined_tables[name] = time_call(name, action)
             seconds[name].append(elapsed)
 
-    results.check(
-        "the join equals that of pandas",
-        features_match(read_table("joined"), joined_tables["pandas"]),
-    )
+    expected = joined_tables["pandas"] = read_table("pandas")
+    results.check("the join equals that of pandas", features_match(read_table("joined"), expected))
     for peer in list(joins)[1:]:
-        note = (
-            ""
-            if features_match(joined_tables[peer], joined_tables["pandas"])
-            else "its result differs"
-        )
+        note = "" if features_match(joined_tables[peer], expected) else "its result differs"
         name = f"joining {args.rows:,} rows"
-        results.ratio(name, seconds["ours"], seconds[peer], "s", peer=peer, note=note)
+        target = JOIN_TARGETS.get(peer)
+        results.ratio(
+            name, seconds["ours"], seconds[peer], "s", peer=peer, target=target, note=note
+        )
 
 
 def main() -> None:
