@@ -45,8 +45,12 @@ def join_via_constants(
     """Joins a small table whose key `k0` is unique, by indexing into constant lists."""
     db = table.db
     key_enum = f"keys{next(table.numbers)}"
-    db.define(f"CREATE TYPE {key_enum} AS ENUM (SELECT k0::VARCHAR FROM {rows})")
-    index = f"enum_code(TRY_CAST({key}::VARCHAR AS {key_enum}))::INTEGER + 1"
+    # Lists count from 1, so the code 0 goes to a value that is no key. Adding 1 to each code instead would make
+    # DuckDB evaluate later expressions for each row, and not once for each distinct key.
+    keys = f"SELECT k0::VARCHAR AS name FROM {rows}"
+    placeholder = f"SELECT max(name) || '_' FROM ({keys})"
+    db.define(f"CREATE TYPE {key_enum} AS ENUM ({keys} UNION ALL {placeholder} ORDER BY 1 DESC)")
+    index = f"enum_code(TRY_CAST({key}::VARCHAR AS {key_enum}))::BIGINT"
     order = f"enum_code(k0::VARCHAR::{key_enum})"
     for column in added_columns:
         db.define(f"SET VARIABLE {column} = (SELECT list({column} ORDER BY {order}) FROM {rows})")
@@ -54,7 +58,7 @@ def join_via_constants(
     values = "".join(f", getvariable('{it}')[{key_enum}] AS {it}" for it in added_columns)
     table.sql = f"(SELECT *{values} FROM (SELECT *, {index} AS {key_enum} FROM {table.sql}))"
     if is_inner:
-        table.filter_rows(f"{key_enum} IS NOT NULL")
+        table.filter_rows(f"{key_enum} > 0")
 
 
 def serve(

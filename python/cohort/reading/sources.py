@@ -217,6 +217,18 @@ def trim_sql(sql: str) -> str:
     return f"CASE WHEN {has_space} THEN nullif(trim({sql}), '') ELSE {sql} END"
 
 
+def parquet_value_sql(cell: str, stored_type: str) -> str:
+    """Returns SQL that converts a Parquet column to a supported type."""
+    if stored_type == "VARCHAR":
+        return trim_sql(cell)
+
+    sql, column_type = cast_to_supported_type(cell, stored_type)
+    if stored_type == "TIMESTAMP WITH TIME ZONE":
+        # The cast consults a calendar even for UTC, and takes 15 times as long.
+        return f"CASE WHEN isfinite({cell}) THEN make_timestamp(epoch_us({cell})) ELSE {sql} END"
+    return trim_sql(sql) if column_type == "text" else sql
+
+
 def load_parquet(
     db: Database, parsed_table: table.Table, parquet_types: Mapping[str, str], limit: int | None
 ) -> str:
@@ -243,13 +255,7 @@ def load_parquet(
         position = positions[name] if name in positions else data_positions[index]
         cell = f"t{position}"
         stored_type = list(parquet_types.values())[position]
-        sql, column_type = (
-            (cell, "text")
-            if stored_type == "VARCHAR"
-            else cast_to_supported_type(cell, stored_type)
-        )
-        sql = trim_sql(sql) if column_type == "text" else sql
-        sql = f"CAST({sql} AS {SQL_TYPES[column['type']]})"
+        sql = f"CAST({parquet_value_sql(cell, stored_type)} AS {SQL_TYPES[column['type']]})"
         select_list.append(
             alias_columns(index, [sql, zones.utc_offset_sql(zone, sql)] if zone else [sql])
         )

@@ -181,6 +181,15 @@ def test_a_join_is_the_same_for_large_tables_and_can_repeat_rows(flows, monkeypa
     assert not (flows.model / "flow.json").exists()
 
 
+@pytest.mark.parametrize("how", ["left", "inner"])
+def test_a_key_that_equals_the_placeholder_of_a_small_join_has_no_match(flows, monkeypatch, how):
+    source = "t,n\nc_,1\nc,2\nB,3\n,4\n"
+    join = step("join", table="towns", on=["t"], how=how)
+    small = flows.run(source, join)
+    monkeypatch.setattr("cohort.flows.joins.SMALL_ROWS", 0)
+    assert flows.run(source, join) == small
+
+
 def test_every_step_has_a_case():
     tested = {it["type"] for it, _ in CASES} | {"split", "balance"}
     assert tested == {it["name"] for it in load_step_schema()["steps"]}

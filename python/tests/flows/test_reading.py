@@ -230,3 +230,12 @@ def test_the_index_of_a_data_frame_is_left_out_unless_it_is_used(load):
 def test_an_oversized_row_is_rejected_at_any_position(load, length, last):
     with pytest.raises(InputError, match="a row has more than 2 MiB"):
         load(f"n,text\n1,a\n2,{'b' * length}\n{last}")
+
+
+def test_parquet_times_with_a_zone_are_read_in_utc(tmp_path):
+    file = tmp_path / "times.parquet"
+    texts = "['2024-07-01 00:30:00.000001+02', '1500-01-01 00:00:00+00', NULL]"
+    with Database(tmp_path) as db:
+        db.copy_to(f"SELECT unnest({texts})::TIMESTAMPTZ AS time", file)
+        rows = db.all(f"SELECT time::VARCHAR FROM ({read(db, file).named()})")
+    assert rows == [("2024-06-30 22:30:00.000001",), ("1500-01-01 00:00:00",), (None,)]
