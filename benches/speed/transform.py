@@ -29,6 +29,7 @@ import results
 from harness.cluster import Cluster
 
 COLUMNS = 20
+SPEEDUP_TARGET = 1
 CSV_READERS = {
     "float": "numpy.array([[float(cell) for cell in line.split(',')] for line in lines])",
     "loadtxt": "numpy.loadtxt(lines, delimiter=',', ndmin=2)",
@@ -140,8 +141,14 @@ def compare_speed(cluster: Cluster, rounds: int) -> None:
     assert pathlib.Path("timed0.csv").read_bytes() == pathlib.Path("loop.csv").read_bytes()
     transform_seconds = times.pop("transform")
     for name, loop_seconds in times.items():
+        peer = f"a loop with `{name}`"
         results.ratio(
-            "batch transform", transform_seconds, loop_seconds, "s", peer=f"a loop with `{name}`"
+            "batch transform",
+            transform_seconds,
+            loop_seconds,
+            "s",
+            peer=peer,
+            target=SPEEDUP_TARGET,
         )
 
 

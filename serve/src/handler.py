@@ -113,7 +113,7 @@ def answer(stream, handler, heads):
 
 def main(stream):
     try:
-        kind = Handler
+        kind = lambda root: Handler(root, owns_process=True)
         if os.environ.get("COHORT_IMAGE", "").startswith("sagemaker-tritonserver"):
             from _cohort.serving.triton.server import Server as kind
         handler = kind(pathlib.Path.cwd())

@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
+import importlib
 import json
 import math
+import os
 import re
+import sys
 from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -37,6 +41,9 @@ OUTPUT_KEYS = (
 LABEL_OBJECTIVES = ("multi:softmax", "binary:hinge")
 # The attribute that marks an optimised Booster's `predict` as accepting NumPy arrays.
 TAKES_ARRAYS = "takes_arrays"
+# How often an idle OpenMP thread polls before it sleeps. With the default of 300,000, it would keep a core busy
+# while the next request is parsed.
+OPENMP_SPIN_COUNT = 3000
 
 
 def is_booster(model: object) -> bool:
@@ -51,6 +58,27 @@ def is_booster_class(model_class: type) -> bool:
     return any(
         (base.__module__, base.__name__) == ("xgboost.core", "Booster") for base in base_classes
     )
+
+
+def import_without_estimators() -> None:
+    """Imports XGBoost for a process that only calls Boosters. Its scikit-learn estimators will not work.
+
+    If scikit-learn is installed, XGBoost imports it, which takes three times as long as the rest.
+    """
+    if "xgboost" in sys.modules or "sklearn" in sys.modules:
+        return
+
+    if "OMP_WAIT_POLICY" not in os.environ:
+        os.environ.setdefault("GOMP_SPINCOUNT", str(OPENMP_SPIN_COUNT))
+
+    # This entry makes `import sklearn` fail.
+    sys.modules["sklearn"] = None  # type: ignore[assignment]
+    try:
+        # Loading the model reports a missing package.
+        with contextlib.suppress(ImportError):
+            importlib.import_module("xgboost")
+    finally:
+        del sys.modules["sklearn"]
 
 
 def load(path: Path) -> Any:

@@ -117,19 +117,18 @@ def parse_simple_csv(body: bytes, names: Sequence[str] = ()) -> Any:
         if not names and SINGLE_NUMERIC_ROW.fullmatch(body):
             return numpy.array([list(map(float, body.split(b",")))])
 
-        lines = body.decode().rstrip().splitlines()
+        text = body.decode().rstrip()
+        lines = text.splitlines()
+        data_start = 0
         if names and lines[:1] == [",".join(names)]:
-            del lines[0]
+            data_start = len(lines.pop(0))
         elif any(name.strip("0123456789.") == "" for name in names):
             # With numeric column names, a line of numbers could be a header.
             return None
 
         # Python would read 1_2 as 12, and a quoted comma is not a separator.
-        if (
-            not lines
-            or not all(map(str.strip, lines))
-            or any('"' in it or "_" in it for it in lines)
-        ):
+        is_ambiguous = text.find("_", data_start) >= 0 or text.find('"', data_start) >= 0
+        if is_ambiguous or not lines or not all(map(str.strip, lines)):
             return None
 
         if len(lines) > LOADTXT_THRESHOLD_ROWS:
@@ -231,6 +230,10 @@ def write_csv(value: Any) -> str:
 
     if hasattr(value, "iloc") or hasattr(value, "toarray"):
         value = plain(value)
+    if type(value) is list and {*map(type, value)} == {float}:
+        # One score per row is the usual case, and needs no quoting.
+        return "\n".join(map(str, value)) + "\n"
+
     text = io.StringIO()
     rows = value if is_sequence(value) else [value]
     csv.writer(text, lineterminator="\n").writerows(map(flatten_cells, rows))
@@ -286,5 +289,6 @@ def write_array(prediction: Any, accept: str, separator: str = "\n") -> EncodedR
         return write_npy(data), NPY
 
     rows = data.reshape(len(data), -1) if data.ndim else data.reshape(1, 1)
-    separator = separator if rows.shape[1] == 1 else "\n"
-    return separator.join(",".join(map(str, row)) for row in rows.tolist()), CSV
+    if rows.shape[1] == 1:
+        return separator.join(map(str, rows[:, 0].tolist())), CSV
+    return "\n".join(",".join(map(str, row)) for row in rows.tolist()), CSV

@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
-from . import defaults, graphs, models, optimized, pipelines, script, tables
+from . import boosters, defaults, graphs, models, optimized, pipelines, script, tables
 from .formats import CSV, JSON, EncodedResponse, RequestError, plain, write_json
 from .hub.forms import OPENAI_EMBEDDINGS_TYPE, HubHandlers
 from .tfs.repository import ModelFolders, ModelRepository, find_versions
@@ -34,7 +34,8 @@ RequestMetadata = dict[str, Any]
 
 
 class Handler:
-    def __init__(self, root: Path) -> None:
+    def __init__(self, root: Path, owns_process: bool = False) -> None:
+        """Loads the model in `root`. `owns_process` says that the process does nothing but serve it."""
         image = os.environ.get("COHORT_IMAGE", "")
         # Files from the Hugging Face hub are untrusted, so none of them is run as a script.
         is_hub_model = image == pipelines.COHORT_IMAGE_NAME
@@ -55,6 +56,8 @@ class Handler:
         default_handlers = (
             defaults.HuggingFaceHandlers() if is_hub_model else defaults.handlers_for_model(folder)
         )
+        if owns_process and not module and serves_boosters(default_handlers, image, folder, files):
+            boosters.import_without_estimators()
         default_handlers = default_handlers or defaults.handlers_for_image(
             image, is_script_mode=has_custom_functions or has_entry_point
         )
@@ -362,6 +365,17 @@ class Handler:
         if not self.is_joining:
             text = "the model predicts differently in a batch, so requests are no longer batched"
             print(f"cluster: {text}", file=sys.stderr)
+
+
+def serves_boosters(
+    model_handlers: defaults.DefaultHandlers | None, image: str, folder: Path, files: list[Path]
+) -> bool:
+    """Returns whether a model without a script is loaded as XGBoost Boosters."""
+    if model_handlers:
+        is_supported = isinstance(model_handlers, defaults.XGBoostHandlers)
+    else:
+        is_supported = not image or image.startswith("sagemaker-xgboost:")
+    return is_supported and models.has_only_boosters(folder, files)
 
 
 def find_saved_models(folder: Path, files: list[Path], is_preferred: bool) -> ModelFolders:

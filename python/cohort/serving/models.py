@@ -46,6 +46,13 @@ def find_model_files(folder: Path, files: list[Path]) -> list[Path]:
     return [path for path in candidates if not is_checkpoint(path)] or candidates
 
 
+def has_only_boosters(folder: Path, files: list[Path]) -> bool:
+    """Returns whether all model files are in XGBoost's own formats. A pickle can hold any class."""
+    model_files = find_model_files(folder, files)
+    headers = (read_header(folder / path) for path in model_files)
+    return bool(model_files) and all(map(boosters.FILE_HEADER.match, headers))
+
+
 def require_single_file(files: list[Path]) -> Path:
     if len(files) != 1:
         advice = "write an inference.py with model_fn in the model folder, or keep only one file"
