@@ -8,7 +8,9 @@
 - `serve.py`, whose class `Served` handles inference requests.
 """
 
+import gc
 import os
+import sys
 
 # Saved with each model as `{"cohort_module": DIRECTORY}`. An optional `cohort_server` key names a module in that
 # directory that serves the model instead of `serve`.
@@ -21,3 +23,12 @@ def disable_openmp_spinning() -> None:
     On a busy host, spinning threads make small steps much slower.
     """
     os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")
+
+
+def pause_garbage_collection() -> None:
+    """Speeds up the imports of a training process, which create many objects but little garbage.
+
+    `loop.main` resumes the collection. Does nothing unless `python -m` is looking for its module.
+    """
+    if sys.argv[:1] == ["-m"]:
+        gc.disable()

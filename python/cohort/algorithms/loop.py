@@ -2,22 +2,33 @@
 
 from __future__ import annotations
 
+import atexit
 import copy
+import ctypes
+import gc
 import math
+import os
 import random
 import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, NoReturn, TypeVar
 
 import torch
 import torch.distributed as dist
 
 from ..files import InputError
+from .adam import FusedAdam
 from .job import STOPPED_EXIT_CODE, Job
 
 CHECKPOINT_SECONDS = 30
+# The numbers of two `mallopt` parameters in glibc.
+M_TRIM_THRESHOLD = -1
+M_MMAP_THRESHOLD = -3
+# The highest value to which glibc raises this threshold by itself.
+MMAP_THRESHOLD_BYTES = 32 << 20
+MAX_KEPT_FREE_BYTES = 512 << 20
 
 T = TypeVar("T")
 
@@ -47,7 +58,7 @@ def build_optimizer(job: Job, optimizer_name: str, network: torch.nn.Module) -> 
         job.log("warning: hyperparameter `learning_rate` has no effect with adadelta")
 
     optimizer_class, extra_options = {
-        "adam": (torch.optim.Adam, {"fused": True}),
+        "adam": (FusedAdam, {}),
         "sgd": (torch.optim.SGD, momentum),
         "rmsprop": (torch.optim.RMSprop, momentum | {"alpha": 0.9}),
         "adagrad": (torch.optim.Adagrad, {}),
@@ -200,8 +211,30 @@ class TrainingLoop:
             sys.exit(STOPPED_EXIT_CODE)
 
 
+def keep_freed_memory() -> None:
+    """Makes glibc reuse the memory of a step's tensors. Otherwise each step faults the same pages in again."""
+    if mallopt := getattr(ctypes.CDLL(None), "mallopt", None):
+        mallopt(M_MMAP_THRESHOLD, MMAP_THRESHOLD_BYTES)
+        mallopt(M_TRIM_THRESHOLD, MAX_KEPT_FREE_BYTES)
+
+
+def exit_without_teardown() -> NoReturn:
+    """Exits with status 0, without the second that Python takes to free PyTorch's objects one by one."""
+    atexit._run_exitfuncs()
+    sys.stdout.flush()
+    sys.stderr.flush()
+    os._exit(0)
+
+
 def main(package: str | None, train: Callable[[Job], None], is_parallel: bool = False) -> None:
-    """Sets up the job and calls `train`. `is_parallel` says whether the algorithm supports multiple instances."""
+    """Sets up the job, calls `train` and exits. `is_parallel` says whether the algorithm supports multiple instances."""
+    # The imported objects live until the exit, so the collector need not visit them. At the exit it must, or
+    # Triton reports them as leaks.
+    gc.freeze()
+    atexit.register(gc.unfreeze)
+    gc.enable()
+    keep_freed_memory()
+
     job = Job(package)
     torch.set_num_threads(job.threads)
     torch.manual_seed(job.seed)
@@ -221,3 +254,4 @@ def main(package: str | None, train: Callable[[Job], None], is_parallel: bool = 
         train(job)
     except InputError as error:
         sys.exit(str(error))
+    exit_without_teardown()

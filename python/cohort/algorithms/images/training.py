@@ -50,13 +50,15 @@ class Task(ABC):
     validation: Sequence[Any]
     # The metric that early stopping watches. Higher is better.
     objective: str
+    # The layout of the weights and the training batches.
+    memory_format = torch.channels_last
 
     @abstractmethod
     def load(self, example: Any, rng: random.Random | None) -> tuple[Any, Any]:
         """Returns the input and the target, with training augmentation if `rng` is given."""
 
     def batch(self, inputs: Sequence[Any], device: torch.device) -> Any:
-        return torch.stack(inputs).to(device, memory_format=torch.channels_last)
+        return torch.stack(inputs).to(device, memory_format=self.memory_format)
 
     @abstractmethod
     def losses(
@@ -172,7 +174,7 @@ class Trainer:
         if job.settings["early_stopping"] and not task.validation:
             raise DataError("early_stopping needs validation images; add the `validation` channel")
 
-        self.network = task.network.to(self.device, memory_format=torch.channels_last)
+        self.network = task.network.to(self.device, memory_format=task.memory_format)
         self.optimizer = build_optimizer(job, self.network)
         self.schedule = build_lr_schedule(job.settings, self.steps_per_epoch)
         self.pool = ThreadPoolExecutor(job.threads)

@@ -20,6 +20,9 @@ from .masks import IGNORE_INDEX, Example
 from .network import OUTPUT_STRIDE, Segmenter, resize_bilinear
 
 PREVIEW_COUNT = 2
+# Up to this size, a crop's feature maps are narrower than the dilated kernels. PyTorch's backward pass on a CPU then
+# has no channels-last kernel, and would convert the largest weights twice in each step.
+MAX_CONTIGUOUS_CROP_SIZE = 64
 NEAREST = Image.Resampling.NEAREST
 
 
@@ -41,6 +44,9 @@ class SegmentationTask(training.Task):
         # Hard-code the settings that the shared training loop needs but this algorithm does not expose.
         settings |= {"freeze_layer_pattern": "", "precision_dtype": "float32", "eps": 1e-8}
         settings |= {"beta_1": 0.9, "beta_2": 0.999, "gamma": settings["gamma1"]}
+
+        if weights.device().type == "cpu" and settings["crop_size"] <= MAX_CONTIGUOUS_CROP_SIZE:
+            self.memory_format = torch.contiguous_format
 
         self.train, self.validation = training.split(job, lambda it: masks.read(job, it, names))
         seen_classes: set[int] = set()

@@ -1,0 +1,46 @@
+"""Checks that `FusedAdam` has the bits of PyTorch's Adam, and that each resumes from the other. Needs PyTorch."""
+
+import io
+import sys
+
+import torch
+
+from cohort.algorithms.adam import FusedAdam
+
+SETTINGS = {"lr": 0.01, "weight_decay": 0.1}
+
+
+def pytorch_adam(parameters, **settings):
+    return torch.optim.Adam(parameters, fused=True, **settings)
+
+
+def train(*optimizer_classes):
+    """Trains for three steps with each optimizer, which resumes from the previous one's checkpoint."""
+    torch.manual_seed(0)
+    layers = torch.nn.ModuleList(torch.nn.Linear(37, 37) for _ in range(3))
+    layers[0].bias.requires_grad_(False)
+    checkpoint = None
+
+    for create_optimizer in optimizer_classes:
+        optimizer = create_optimizer(layers.parameters(), **SETTINGS)
+        if checkpoint:
+            optimizer.load_state_dict(torch.load(io.BytesIO(checkpoint), weights_only=True))
+
+        # The later layers have no gradient in some steps.
+        for depth in (1, 3, 2):
+            optimizer.zero_grad()
+            layers_in_use = torch.nn.Sequential(*layers[:depth])
+            layers_in_use(torch.randn(5, 37)).square().mean().backward()
+            optimizer.step()
+
+        file = io.BytesIO()
+        torch.save(optimizer.state_dict(), file)
+        checkpoint = file.getvalue()
+    return torch.nn.utils.parameters_to_vector(layers.parameters())
+
+
+weights = train(FusedAdam, FusedAdam)
+assert "torch._dynamo" not in sys.modules
+assert weights.equal(train(pytorch_adam, pytorch_adam))
+assert weights.equal(train(pytorch_adam, FusedAdam))
+assert weights.equal(train(FusedAdam, pytorch_adam))
