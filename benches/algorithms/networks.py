@@ -1,7 +1,8 @@
 """Compares the Object2Vec, Seq2Seq and Semantic Segmentation examples with plain PyTorch.
 
 Each baseline is written for this script and shares no code with Cohort. It uses the example's model sizes, batches,
-steps and validation frequency, and its time includes its imports.
+steps, average learning rate and validation frequency, and its time includes its imports. Each round has other random
+numbers on both sides. They move the segmentation's mIOU by about 0.06, so compare its quality over many rounds.
 
 Requires torch, torchvision, timm, and the data from `fetch.py movie-pairs sounds nuclei`.
 """
@@ -16,12 +17,13 @@ from typing import Any
 import pair
 
 
-def build_case(name: str, peer: Any, metric: str) -> pair.Case:
+def build_case(name: str, peer: Any, metric: str, target: float) -> pair.Case:
     text = (pair.DATA.parent / f"{name}.toml").read_text().replace('"data/', '"{data}/')
     text = re.sub(r"(?m)^(name|bleu_sample_size) = .*", "", text)
-    # Higher is better, except for error metrics. A minimum speedup of 0.91 lets Cohort take 10 % longer.
+    higher_is_better = "error" not in metric
+    peers = {"PyTorch": peer}
     return pair.Case(
-        name, text, {"PyTorch": peer}, metric, "error" not in metric, 0.91, installs=True
+        name, text, peers, metric, higher_is_better, target, installs=True, varies_seed=True
     )
 
 
@@ -35,7 +37,7 @@ def train_epochs(
     """Trains the model, yielding after each epoch of at most 1,000 steps."""
     import torch
 
-    optimizer = torch.optim.Adam(model.parameters(), learning_rate)
+    optimizer = torch.optim.Adam(model.parameters(), learning_rate, fused=True)
     loader = torch.utils.data.DataLoader(rows, batch_size, shuffle=True, collate_fn=list)
     for epoch in range(epochs):
         model.train().requires_grad_(True)
@@ -165,7 +167,8 @@ def segmentation_baseline(data: Path, clock: pair.Clock) -> float:
 if __name__ == "__main__":
     pair.TOLERANCE = 0.02
     pair.main(
-        build_case("object2vec", object2vec_baseline, "validation:mean_squared_error"),
-        build_case("seq2seq", seq2seq_baseline, "validation:accuracy"),
-        build_case("semantic-segmentation", segmentation_baseline, "validation:mIOU"),
+        build_case("object2vec", object2vec_baseline, "validation:mean_squared_error", 1),
+        # Seq2Seq may take 10 % longer.
+        build_case("seq2seq", seq2seq_baseline, "validation:accuracy", 0.91),
+        build_case("semantic-segmentation", segmentation_baseline, "validation:mIOU", 1),
     )

@@ -64,6 +64,8 @@ class Case:
     score: Callable[[Path, dict[str, Any]], float] | None = None
     # Whether to run an untimed warm-up job that installs packages.
     installs: bool = False
+    # Whether each round has its own seed, for a quality that depends much on the seed.
+    varies_seed: bool = False
 
 
 @dataclass
@@ -83,10 +85,12 @@ def run_and_parse_last_line(command: list[str]) -> dict[str, Any]:
     return dict(json.loads(process.stdout.splitlines()[-1]))
 
 
-def run_cohort(cluster: str, case: Case, data: Path) -> RunResult:
+def run_cohort(cluster: str, case: Case, data: Path, seed: int = 0) -> RunResult:
     with tempfile.TemporaryDirectory(prefix="cohort-bench-") as folder:
         job = Path(folder, "job.toml")
         text = case.job.replace("{data}", str(data))
+        if case.varies_seed:
+            text = f"seed = {seed}\n{text}"
         job.write_text(f'name = "bench"\n{text}\n[resources]\nthreads_per_rank = {THREADS}\n')
         command = [cluster, "--dir", f"{folder}/cluster", "submit", str(job), "--local", "--json"]
 
@@ -121,8 +125,8 @@ def compare(cluster: str, case: Case, data: Path, rounds: int, peers: list[str] 
     if case.installs:
         run_cohort(cluster, case, data)
 
-    for _ in range(rounds):
-        cohort_runs.append(run_cohort(cluster, case, data))
+    for round_index in range(rounds):
+        cohort_runs.append(run_cohort(cluster, case, data, seed=round_index))
         for name, runs in peer_runs.items():
             runs.append(run_peer(name, case, data))
 
