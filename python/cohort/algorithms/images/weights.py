@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import shutil
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -97,7 +98,9 @@ def save(
         backbone, str(folder / CONFIG_FILE), dict(extra_config), data_config=data_config
     )
     state = {name: tensor.cpu().contiguous() for name, tensor in network.state_dict().items()}
-    (folder / WEIGHTS_FILE).write_bytes(safetensors.torch.save(state))
+    safetensors.torch.save_file(state, folder / WEIGHTS_FILE)
+    # safetensors makes the file readable only by its owner.
+    shutil.copymode(folder / CONFIG_FILE, folder / WEIGHTS_FILE)
 
 
 def read(folder: Path) -> dict[str, Any]:

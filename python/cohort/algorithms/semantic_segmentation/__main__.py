@@ -140,9 +140,9 @@ class SegmentationTask(training.Task):
     def predict(self, inputs: Any, targets: list[Any]) -> list[Any]:
         """Returns each image's per-class pixel counts: correct, ground truth and predicted."""
         pixel_counts = []
-        for image, target in zip(inputs, targets, strict=True):
+        for logits, target in zip(self.network.logits_of_each(inputs), targets, strict=True):
             is_known = target != IGNORE_INDEX
-            predicted = self.network.logits(image).max(0).indices.cpu()[is_known]
+            predicted = logits.max(0).indices.cpu()[is_known]
             actual = target[is_known]
             parts = actual[predicted == actual], actual, predicted
             pixel_counts.append(

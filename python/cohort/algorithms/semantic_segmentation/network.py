@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import itertools
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -19,6 +20,8 @@ if TYPE_CHECKING:
     from PIL import Image
 
 OUTPUT_STRIDE = 8
+# Larger inference batches take more memory, but are no faster.
+MAX_BATCH_PIXELS = 512 * 512
 
 
 def resize_bilinear(feature_maps: torch.Tensor, size: Sequence[int]) -> Any:
@@ -80,7 +83,22 @@ class Segmenter(nn.Module):  # type: ignore[misc]
 
     def logits(self, image: Image.Image) -> Any:
         """Returns the class logits for every pixel, at the image's original size."""
-        inputs = self.input(image.resize(self.size(image), pixels.BILINEAR))[None]
+        return next(self.logits_of_each([image]))
+
+    def logits_of_each(self, images: Sequence[Image.Image]) -> Iterator[Any]:
+        """Yields the `logits` of each image. Small consecutive images of the same shape share a pass."""
+        for (width, height), group in itertools.groupby(images, self.size):
+            batch_size = max(1, MAX_BATCH_PIXELS // (width * height))
+            same_shape = list(group)
+            for start in range(0, len(same_shape), batch_size):
+                batch = same_shape[start : start + batch_size]
+                for image, logits in zip(batch, self.coarse_logits(batch), strict=True):
+                    yield resize_bilinear(logits, image.size[::-1])[0]
+
+    def coarse_logits(self, images: Sequence[Image.Image]) -> Any:
+        """Returns the network's output for each image, as a batch of one."""
+        inputs = torch.stack(
+            [self.input(it.resize(self.size(it), pixels.BILINEAR)) for it in images]
+        )
         with torch.no_grad():
-            coarse_logits = self(inputs.to(weights.device(), memory_format=torch.channels_last))
-        return resize_bilinear(coarse_logits, image.size[::-1])[0]
+            return self(inputs.to(weights.device(), memory_format=torch.channels_last)).split(1)
