@@ -6,11 +6,12 @@ mod costs;
 mod durability;
 mod exactly_once;
 mod mirror;
+mod ownership;
 mod results;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use api::ids::{Name, TaskId};
+use api::ids::{Generation, Name, TaskId};
 use api::protocol::command::Command;
 use coordinator_core::{Millis, RecordKey, Transaction};
 
@@ -18,6 +19,7 @@ use self::costs::CostModel;
 pub use self::costs::{HOSTS, find_host};
 pub use self::mirror::MirroredRecord;
 use self::mirror::{RecordChange, RecordMirror};
+pub use self::ownership::{CLUSTER_MARKER, ClaimOwner, SharedStore};
 use super::coverage::Coverage;
 use crate::support::DecodedWorkload;
 
@@ -44,6 +46,8 @@ pub struct GroundTruth {
     pub published_workloads: BTreeSet<String>,
     /// The events that a webhook received, each with its message id.
     pub delivered_events: BTreeMap<String, String>,
+    /// `None` if the cluster has the store to itself.
+    pub shared_store: Option<SharedStore>,
 }
 
 #[derive(Default)]
@@ -54,6 +58,8 @@ pub struct Audit {
     pub retention_ms: Option<u64>,
     /// The number of workload record writes so far.
     pub workload_writes: usize,
+    /// For each job whose ranks have reported that they stream, the generation at that time.
+    pub first_streaming_generations: BTreeMap<Name, Generation>,
     costs: CostModel,
     /// Descriptions of the actions that have happened and must not be repeated.
     completed_actions: BTreeSet<String>,
@@ -106,6 +112,13 @@ impl Audit {
         self.check_exactly_once(&commit);
         self.check_results(&commit);
         self.check_costs(&commit);
+        self.check_ownership(&commit);
+
+        let streaming_jobs =
+            workloads.iter().filter(|job| job.status.data.iter().any(|it| it.streamed));
+        for job in streaming_jobs {
+            self.first_streaming_generations.entry(job.id.clone()).or_insert(job.status.generation);
+        }
 
         commit
             .created_records()
@@ -160,6 +173,7 @@ impl Audit {
             "programs succeeded",
             has_succeeded && is_program && new.checkpoint.is_some(),
         );
+        coverage.count_if("adopted runs succeeded", has_succeeded && new.adopted_generation.0 > 0);
         let mut new_history = new.history.iter().skip(old.history.len());
         coverage.count_if(
             "went back",

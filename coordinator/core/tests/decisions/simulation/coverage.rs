@@ -58,6 +58,21 @@ const GANG_EVENT_MINIMUMS: &[(&str, u64)] = &[
     ("diagnoses", 25),
 ];
 
+/// Events that a few seeds of the themes `streams` and `sharing` must reach.
+const STORE_EVENTS: &[&str] = &[
+    "requested streams beside old workers",
+    "automatic streams beside old workers",
+    "groups of two releases",
+    "store outages",
+    "shown store waits",
+    "stops that wait for the store",
+    "claims granted",
+    "claims refused",
+    "claims unanswered",
+    "claims for children",
+    "adopted runs succeeded",
+];
+
 /// Events that must occur at least once in `FULL_COVERAGE_SEEDS` seeds.
 const RARE_EVENTS: &[&str] = &[
     "tuning failed",
@@ -117,6 +132,10 @@ impl Coverage {
 
     pub fn check_gang_events(&self) {
         self.assert_minimums(GANG_EVENT_MINIMUMS.iter().copied());
+    }
+
+    pub fn check_store_events(&self) {
+        self.assert_minimums(STORE_EVENTS.iter().map(|event| (*event, 1)));
     }
 
     pub fn check_rare_events(&self) {

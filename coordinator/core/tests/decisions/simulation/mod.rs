@@ -42,6 +42,14 @@ fn gangs_theme_keeps_the_invariants_in_more_rounds() {
 }
 
 #[test]
+fn store_themes_keep_the_invariants_in_more_rounds() {
+    let grammar = StepGrammar::load();
+    let is_store_theme = |seed: &u64| ["$streams", "$sharing"].contains(&grammar.theme(*seed));
+    let seeds = (0..).filter(is_store_theme).take(24);
+    run_seeds(&grammar, seeds, 1).check_store_events();
+}
+
+#[test]
 fn regression_step_lists_pass() {
     let regressions = [
         include_str!("found/deletion_waits_for_the_index.txt"),
@@ -72,6 +80,7 @@ fn many_seeds() {
     if coverage.seed_count() >= coverage::FULL_COVERAGE_SEEDS {
         coverage.check_all_kinds();
         coverage.check_gang_events();
+        coverage.check_store_events();
         coverage.check_rare_events();
     }
 }

@@ -3,9 +3,12 @@
 
 mod clients;
 mod commits;
+mod outages;
 mod processes;
 mod ranks;
+mod releases;
 mod settle;
+mod sharing;
 mod store;
 mod tasks;
 mod workers;
@@ -13,6 +16,7 @@ mod workers;
 use std::collections::BTreeMap;
 
 use api::protocol::command::Command;
+use api::spec::command::CommandSpec;
 use coordinator_core::{LeaderInput, Millis};
 
 use self::clients::SimulatedClients;
@@ -31,6 +35,9 @@ const START_MS: u64 = 86_400_000 - 20_000;
 
 /// The delay before the leader retries a record whose archive read failed.
 const ARCHIVE_RETRY_MS: u64 = 1_000;
+
+/// The compatibility level of the release db08755, which cannot stream.
+const DB08755_LEVEL: u32 = 2;
 
 pub struct World {
     pub harness: LeaderHarness,
@@ -124,10 +131,13 @@ impl World {
             "report" => self.check_cost_report(),
             // Time.
             "pass" => self.advance_time(number()),
+            "pass-gradually" => self.pass_gradually(number()),
             "round" => self.run_round(1_000),
             // Workers.
             "mixed" => self.has_mixed_numerics = true,
             "join" => self.add_worker(worker()),
+            "db08755" => self.install_release(worker(), DB08755_LEVEL),
+            "upgrade" => self.install_release(worker(), CommandSpec::LEVEL),
             "attach" => self.attach_worker(worker()),
             "detach" => self.detach_worker(worker()),
             "cut" => _ = self.drop_connection(worker()),
@@ -151,6 +161,11 @@ impl World {
             "archive" => self.run_archiver_step(),
             "index" => self.set_index_behind(argument == "behind"),
             "retention" => self.set_retention(number()),
+            // The store, and the other cluster on it.
+            "store" => self.set_store_down(argument == "down"),
+            "share-store" => self.share_store(argument == "first"),
+            "answer-claims" => self.answer_pending_claims(),
+            "adopt-run" => self.adopt_run(argument),
             // Raft.
             "slow" => self.delay_commits(),
             "commit" => self.commit_all(),
@@ -164,6 +179,7 @@ impl World {
     /// Advances every healthy component by one step, and then the clock by `milliseconds`.
     fn run_round(&mut self, milliseconds: u64) {
         self.deliver_from_all_workers(usize::MAX);
+        self.answer_pending_claims();
         self.finish_all_tasks();
         self.run_checkpoint_search();
         self.run_pending_diagnosis();
@@ -176,8 +192,13 @@ impl World {
     /// Advances the clock. Every connected worker that is not frozen sends a heartbeat.
     fn advance_time(&mut self, milliseconds: u64) {
         self.harness.now = self.harness.now.plus(milliseconds);
+        let waiting_processes = self.report_store_waits();
         self.send_heartbeats();
+
+        let waits = self.observe_waits(waiting_processes);
         self.feed(LeaderInput::Tick);
+        waits.iter().for_each(|wait| self.check_wait_is_respected(wait));
+
         if self.commits.is_immediate()
             && !self.harness.is_index_behind
             && self.harness.now >= self.caught_up_at

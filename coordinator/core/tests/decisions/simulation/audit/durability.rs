@@ -29,6 +29,10 @@ impl Audit {
                     || record.is_none() && key.kind == "invitation"
             }
             Command::Submit { .. } | Command::Register { .. } | Command::Log(_) => record.is_some(),
+            Command::QueueAdopted { run } => {
+                let adopted = record.and_then(|it| it.workload.as_ref());
+                adopted.is_some_and(|it| it.status.checkpoint.as_ref() == run.checkpoints.last())
+            }
             Command::Resume { .. } => record.is_some_and(|it| it.phase == Phase::Queued),
             Command::Delete { .. } => {
                 record.is_none_or(|it| it.record.desired_state == DesiredState::Deleted)

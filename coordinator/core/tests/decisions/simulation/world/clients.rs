@@ -62,8 +62,11 @@ impl World {
 
     fn send_request(&mut self, request_index: usize) {
         let ClientRequest { caller, command, .. } = &self.clients.requests[request_index];
-        let input = LeaderInput::Command { caller: caller.clone(), command: command.clone() };
-        self.feed_request(input, Some(request_index));
+        let caller = caller.clone();
+        let command = command.clone();
+
+        self.claim_name_for(&command);
+        self.feed_request(LeaderInput::Command { caller, command }, Some(request_index));
     }
 
     /// Resends one of the last four requests.

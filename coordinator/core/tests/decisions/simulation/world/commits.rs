@@ -42,10 +42,11 @@ impl World {
         let id = request_index.map(|number| format!("request-{number}"));
         let mut steps = self.harness.feed(input, id.as_deref());
         steps.extend(changes_workers.then(|| self.harness.record_worker_set()).flatten());
+        self.store.pending_claims.extend(self.harness.leader.take_claim_requests());
         self.propose(steps, request_index);
     }
 
-    fn propose(&mut self, steps: Vec<DecisionStep>, mut request_index: Option<usize>) {
+    pub(super) fn propose(&mut self, steps: Vec<DecisionStep>, mut request_index: Option<usize>) {
         for step in steps {
             step.decision
                 .reason
@@ -155,6 +156,7 @@ impl World {
         self.tasks.forget_all();
         self.store.searches.clear();
         self.store.diagnoses.clear();
+        self.store.pending_claims.clear();
 
         self.harness.now = self.harness.now.plus(outage_ms);
         self.start_term();

@@ -54,6 +54,10 @@ pub struct SimulatedProcess {
     pub is_waiting: bool,
     pub address: Option<SocketAddr>,
     pub has_peers: bool,
+    /// The compatibility level that came with the peers' addresses. It selects the ranks' protocol.
+    pub protocol_level: u32,
+    /// Whether the process cannot continue until the store is back.
+    pub waits_for_store: bool,
     pub stage: ProcessStage,
     pub is_stopping: bool,
     /// The number of steps that a plain program has taken so far.
@@ -86,10 +90,16 @@ impl SimulatedProcess {
             is_waiting: false,
             address: None,
             has_peers: false,
+            protocol_level: 0,
+            waits_for_store: false,
             stage: ProcessStage::Starting,
             is_stopping: false,
             steps_taken: 0,
         }
+    }
+
+    pub fn reports_store_wait(&self) -> bool {
+        self.waits_for_store && !self.is_hung && !self.is_waiting
     }
 
     pub fn command(&self) -> Option<&CommandSpec> {
@@ -109,6 +119,7 @@ impl SimulatedProcess {
         self.world_size = regroup.world_size;
         self.is_pausing = false;
         self.is_waiting = false;
+        self.waits_for_store = false;
         self.restore_step = regroup.restore.map(|checkpoint| checkpoint.step.0);
         self.stage = ProcessStage::Starting;
         self.address = None;
@@ -150,12 +161,15 @@ impl World {
     }
 
     fn advance_process(&mut self, worker_name: &'static str, task: &TaskId) {
+        let is_store_down = self.store.is_down;
         let worker = self.worker(worker_name);
         let Some(process) = worker.tasks.get_mut(task) else { return };
         let (is_replica, is_app) = process.command().map_or((true, false), |it| (false, it.app));
 
         match process.stage {
             _ if process.is_rank() => self.advance_rank(worker_name, task),
+            // A program that has done some work must save it, even if it is stopped.
+            _ if is_store_down && process.steps_taken > 0 => process.waits_for_store = true,
             _ if process.is_stopping && !is_replica => {
                 worker.exit_process(task, killed_by_signal(15))
             }

@@ -46,6 +46,7 @@ impl World {
         let fingerprint = self.fingerprint(worker_name, task);
         let job = self.audit.mirror.workload(&task.workload);
         let is_released = job.is_some_and(|job| job.status.process_mode == ProcessMode::Released);
+        let is_store_down = self.store.is_down;
         let worker = self.worker(worker_name);
         let is_departing = worker.is_departing();
         let process = worker.process(task);
@@ -64,7 +65,8 @@ impl World {
             }
             ProcessStage::Starting => {
                 let report = process.listen(task, fingerprint);
-                worker.report(task, report);
+                self.report_automatic_streaming(worker_name, task);
+                self.worker(worker_name).report(task, report);
             }
             ProcessStage::Listening if process.has_peers => self.form_group(worker_name, task),
             // A rank ignores stop orders until it runs, so it misses its worker's deadline.
@@ -73,6 +75,8 @@ impl World {
                 worker.exit_process(task, ExitCause::Killed { reason });
             }
             ProcessStage::ReceivingState => self.receive_state(worker_name, task),
+            // Every simulated step writes a checkpoint.
+            ProcessStage::Running if is_store_down => process.waits_for_store = true,
             ProcessStage::Running => self.run_training_step(worker_name, task),
             ProcessStage::Idle if process.is_stopping => {
                 worker.exit_process(task, ExitCause::Completed)
@@ -137,6 +141,8 @@ impl World {
             members().all(|it| it.restore_step == checkpoint_step),
             "other checkpoints: `{task}`"
         );
+        let levels: BTreeSet<_> = members().map(|it| it.protocol_level).collect();
+        assert_eq!(levels.len(), 1, "ranks with different protocols meet: `{task}`");
         check_replica_groups(members().collect());
         let newest_state = members().filter_map(|it| it.state_step).max();
 
@@ -152,6 +158,10 @@ impl World {
             newest_state.is_some() || !continues_with_survivors,
             "nobody holds a state: `{task}` in {generation}"
         );
+
+        let releases: BTreeSet<_> =
+            group.iter().map(|(name, _)| self.workers[name].level).collect();
+        self.coverage.count_if("groups of two releases", releases.len() > 1);
 
         for (worker_name, task) in &group {
             let process = self.worker(worker_name).process(task);

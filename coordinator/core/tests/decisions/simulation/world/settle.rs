@@ -4,6 +4,7 @@
 use api::protocol::command::Command;
 use api::records::{DesiredState, KIND_CHECKPOINT, Phase};
 use api::spec::WorkloadSpec;
+use api::spec::command::CommandSpec;
 use coordinator_core::RecordKey;
 use serde_json::{Value, json};
 
@@ -43,7 +44,11 @@ impl World {
         self.commit_all();
         self.is_settling = true;
         self.set_index_behind(false);
-        self.worker_names().into_iter().for_each(|name| self.thaw_worker(name));
+        self.set_store_down(false);
+        for name in self.worker_names() {
+            self.thaw_worker(name);
+            self.install_release(name, CommandSpec::LEVEL);
+        }
         self.advance_time(0);
 
         self.run_until_settled(Self::let_work_finish, Self::unsettled_reason);

@@ -11,6 +11,11 @@ use super::World;
 
 #[derive(Default)]
 pub struct SimulatedStore {
+    /// Whether the store is unavailable. Everything that needs it then waits, except for claims,
+    /// which time out.
+    pub is_down: bool,
+    /// The names that the current leader wants to claim for the children of records.
+    pub pending_claims: Vec<Name>,
     /// Each checkpoint's job, generation and step, and whether it is complete.
     checkpoints: BTreeSet<(Name, Generation, u64, bool)>,
     /// The leader's pending searches for checkpoints.
@@ -50,6 +55,10 @@ fn checkpoint_info(job: &Name, generation: Generation, step: u64) -> CheckpointI
 
 impl World {
     pub(super) fn run_checkpoint_search(&mut self) {
+        if self.store.is_down {
+            return;
+        }
+
         let Some((job, generation, after)) = self.store.searches.pop_front() else { return };
         let found_checkpoints = self.store.checkpoints.iter().filter(
             |(name, written_generation, step, is_complete)| {
@@ -76,7 +85,7 @@ impl World {
 
     /// Runs one pending garbage collection, and asserts that every recorded checkpoint survives it.
     pub(super) fn collect_garbage(&mut self) {
-        if !self.commits.is_immediate() {
+        if !self.commits.is_immediate() || self.store.is_down {
             return;
         }
 

@@ -94,6 +94,11 @@ impl World {
             self.feed(LeaderInput::TaskReady { ticket, workers: EligibleWorkers::All, attempt });
         }
 
+        // The coordinator retries a task while the store is down, without telling the leader.
+        if self.store.is_down && verb == "task" {
+            return;
+        }
+
         let running = self.tasks.running.get_mut(&ticket);
         let Some(running_task) = running.filter(|it| it.pending_attempt.is_none()) else { return };
         let owner = running_task.owner.clone();
