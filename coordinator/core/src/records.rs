@@ -1,30 +1,32 @@
 //! The replicated state: the cluster's records and the results of recent requests.
 //!
-//! Records are JSON documents that this module does not interpret, keyed by kind (record type) and
-//! id. Invariant: applying the same transactions at the same log indexes always produces the same
-//! records.
+//! Records are JSON documents, keyed by kind (record type) and id. This module interprets only the
+//! archive's head and the titles of model groups. Invariant: applying the same transactions at the
+//! same log indexes always produces the same records.
 //!
 //! Finished records move from Raft to the *archive* in the object store. `records/tiers.rs` reads
 //! both.
 
+mod group_titles;
 mod head;
 mod reader;
+mod shared_map;
 mod tiers;
 
-use std::borrow::Borrow;
 use std::collections::{BTreeMap, VecDeque};
-use std::ops::Bound;
 use std::sync::Arc;
 
 use api::records::project_name;
 use bincode::{Decode, Encode};
 use serde::Deserialize;
 
+use self::group_titles::GroupTitles;
 pub use self::head::{
     ARCHIVE_HEAD_ID, Archive, ArchiveHead, ArchiveSegment, ArchiveUpdate, KIND_ARCHIVE, StoreMove,
 };
 pub use self::reader::ArchiveUnavailable;
 use self::reader::ReadContext;
+use self::shared_map::SharedMap;
 pub(crate) use self::tiers::ARCHIVE_DELETE_BATCH_SIZE;
 use crate::transaction::{
     DecodeError, ENCODING_VERSION, MAX_REQUEST_ID_BYTES, Precondition, RecordKey, RecordWrite,
@@ -88,31 +90,8 @@ pub struct RecordError {
     pub source: serde_json::Error,
 }
 
-/// The key of a record within one kind, compared by its id.
-#[derive(Clone, Debug)]
-struct KeyOrderedById(Arc<RecordKey>);
-
-impl Borrow<str> for KeyOrderedById {
-    fn borrow(&self) -> &str {
-        &self.0.id
-    }
-}
-impl PartialEq for KeyOrderedById {
-    fn eq(&self, other: &Self) -> bool {
-        self.0.id == other.0.id
-    }
-}
-impl Eq for KeyOrderedById {}
-impl PartialOrd for KeyOrderedById {
-    fn partial_cmp(&self, other: &Self) -> Option<std::cmp::Ordering> {
-        Some(self.cmp(other))
-    }
-}
-impl Ord for KeyOrderedById {
-    fn cmp(&self, other: &Self) -> std::cmp::Ordering {
-        self.0.id.cmp(&other.0.id)
-    }
-}
+/// The records and tombstones of one kind, by id.
+type KindRecords = SharedMap<(Arc<RecordKey>, VersionedRecord)>;
 
 /// A request's outcome, and the key of the record to return in the response.
 type RequestResult = (TransactionOutcome, Option<RecordKey>);
@@ -142,12 +121,13 @@ impl RecentRequests {
     }
 }
 
-/// All records of the cluster. Clones share their data.
+/// All records of the cluster. Clones share their data, and are cheap enough for every request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Records {
     applied_index: u64,
-    kinds: BTreeMap<String, Arc<BTreeMap<KeyOrderedById, VersionedRecord>>>,
-    requests: RecentRequests,
+    kinds: Arc<BTreeMap<String, KindRecords>>,
+    group_titles: GroupTitles,
+    requests: Arc<RecentRequests>,
     /// The record [`ARCHIVE_HEAD_ID`], parsed.
     head: Arc<ArchiveHead>,
     reader: ReadContext,
@@ -188,7 +168,7 @@ impl Records {
         });
 
         if !request_id.is_empty() {
-            self.requests
+            Arc::make_mut(&mut self.requests)
                 .remember(request_id.clone(), (outcome.clone(), transaction.subject.clone()));
         }
         outcome
@@ -212,12 +192,13 @@ impl Records {
 
     /// Looks up a record or tombstone in Raft.
     pub(crate) fn entry(&self, kind: &str, id: &str) -> Option<&VersionedRecord> {
-        self.kinds.get(kind)?.get(id)
+        self.kinds.get(kind)?.get(id).map(|(_, record)| record)
     }
 
     /// Returns all records and tombstones in Raft.
     pub fn entries(&self) -> impl Iterator<Item = (&RecordKey, &VersionedRecord)> {
-        self.kinds.values().flat_map(|records| records.iter()).map(|(key, value)| (&*key.0, value))
+        let entries = self.kinds.values().flat_map(|records| records.values_with_prefix(""));
+        entries.map(|(key, record)| (&**key, record))
     }
 
     fn entries_with_prefix(
@@ -225,13 +206,9 @@ impl Records {
         kind: &str,
         id_prefix: &str,
     ) -> impl Iterator<Item = (&RecordKey, &VersionedRecord)> {
-        let id_range = (Bound::Included(id_prefix), Bound::Unbounded);
-        self.kinds
-            .get(kind)
-            .into_iter()
-            .flat_map(move |records| records.range::<str, _>(id_range))
-            .take_while(move |(key, _)| key.0.id.starts_with(id_prefix))
-            .map(|(key, value)| (&*key.0, value))
+        let records = self.kinds.get(kind).into_iter();
+        let entries = records.flat_map(move |records| records.values_with_prefix(id_prefix));
+        entries.map(|(key, record)| (&**key, record))
     }
 
     /// Returns the kinds that have entries in Raft.
@@ -275,16 +252,19 @@ impl Records {
                     VersionedRecord { version: index, json: json.as_slice().into() },
                 );
             }
-            RecordWrite::Delete { key } | RecordWrite::Evict { key } => {
-                if let Some(records) = self.kinds.get_mut(&key.kind) {
-                    Arc::make_mut(records).remove(key.id.as_str());
-                    // Drop empty kinds. Snapshots omit them, and a restored state must equal the
-                    // original.
-                    if records.is_empty() {
-                        self.kinds.remove(&key.kind);
-                    }
-                }
-            }
+            RecordWrite::Delete { key } | RecordWrite::Evict { key } => self.remove(key),
+        }
+    }
+
+    fn remove(&mut self, key: &RecordKey) {
+        let kinds = Arc::make_mut(&mut self.kinds);
+        let Some(records) = kinds.get_mut(&key.kind) else { return };
+        let Some((_, old_record)) = records.remove(&key.id) else { return };
+        self.group_titles.update(key, Some(&old_record), None);
+
+        // Drop empty kinds. Snapshots omit them, and a restored state must equal the original.
+        if records.len() == 0 {
+            kinds.remove(&key.kind);
         }
     }
 
@@ -299,13 +279,17 @@ impl Records {
             // anything.
             self.head = Arc::new(serde_json::from_slice(&record.json).unwrap_or_default());
         }
-        let records = Arc::make_mut(self.kinds.entry(key.kind.clone()).or_default());
-        records.insert(KeyOrderedById(Arc::new(key)), record);
+
+        let key = Arc::new(key);
+        let records = Arc::make_mut(&mut self.kinds).entry(key.kind.clone()).or_default();
+        let old_entry = records.insert(&key.id, (Arc::clone(&key), record.clone()));
+        let old_record = old_entry.map(|(_, old_record)| old_record);
+        self.group_titles.update(&key, old_record.as_ref(), Some(&record));
     }
 
     /// Adds a segment of remembered requests from a snapshot.
     pub(crate) fn push_request_segment(&mut self, segment: BTreeMap<String, RequestResult>) {
-        self.requests.segments.push_back(Arc::new(segment));
+        Arc::make_mut(&mut self.requests).segments.push_back(Arc::new(segment));
     }
 
     /// Serializes the state for [`Records::restore`].

@@ -56,8 +56,8 @@ const MAX_PENDING_COMMITS: usize = 64;
 /// Keeps ticks from starving inputs. Remaining work continues after the next input.
 const MAX_CONSECUTIVE_TICKS: usize = 64;
 /// After this many transactions, the term drops its own copy of the records and shares Raft's
-/// again. This has a cost: the records are copy-on-write, so the next change to each record kind
-/// copies that kind's whole map.
+/// again. This has a cost: the records are copy-on-write, so the next changes copy the chunks that
+/// they touch.
 const REUSE_RECORDS_INTERVAL: u64 = 250;
 // Each tick after an input may add one transaction, and updating the recorded worker list may add
 // two.

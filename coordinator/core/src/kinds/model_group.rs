@@ -171,22 +171,13 @@ pub(crate) fn validate_spec(
         )));
     }
 
-    if previous_title != Some(&spec.title) {
-        // There can be 50,000 groups, so filter by substring before parsing them.
-        let title_json = json!(spec.title).to_string();
-        let may_have_title =
-            |json: &[u8]| str::from_utf8(json).is_ok_and(|json| json.contains(&title_json));
-        for (key, _) in
-            records.list_live(ModelGroup::NAME, "").filter(|(_, it)| may_have_title(&it.json))
-        {
-            if read(records, &key.id)?.is_some_and(|other| other.spec.title == spec.title) {
-                let title = quoted(&spec.title);
-                let other = &key.id;
-                return Err(Rejection::Exists(format!(
-                    "a group with the title {title} already exists: it is model-group `{other}`"
-                )));
-            }
-        }
+    if previous_title != Some(&spec.title)
+        && let Some(other) = records.find_model_group_by_title(&spec.title)
+    {
+        let title = quoted(&spec.title);
+        return Err(Rejection::Exists(format!(
+            "a group with the title {title} already exists: it is model-group `{other}`"
+        )));
     }
     Ok(spec)
 }
