@@ -114,13 +114,15 @@ def prepare_get_record(cluster: Cluster, caller: Caller, record_count: int) -> C
     return Comparison("GetRecord", 0.7, signed, native, records_agree)
 
 
-def prepare_invoke_endpoint(cluster: Cluster, caller: Caller) -> Comparison:
+def deploy_model(cluster: Cluster) -> None:
     rows = "".join(f"{row + row % 7},{row},{row % 7}\n" for row in range(200))
     (cluster.folder / "train.csv").write_text(rows)
     (cluster.folder / "job.toml").write_text(JOB_TOML)
     cluster.run_json("submit", "job.toml", "--follow")
     cluster.run_json("deploy", "line")
 
+
+def prepare_invoke_endpoint(caller: Caller) -> Comparison:
     client = caller.aws_client("sagemaker-runtime")
     bodies = [b"%d,%d" % (number, number % 7) for number in range(DISTINCT_REQUESTS)]
     signed = [
@@ -174,9 +176,11 @@ def main() -> None:
     with tempfile.TemporaryDirectory(prefix="cohort-signed.") as folder:
         cluster = Cluster(args.cluster, Path(folder), "--dir", "cluster")
         with cluster.up():
+            # With roles, a job could not read its local file.
+            deploy_model(cluster)
             caller = create_caller(cluster, args.roles)
             compare(prepare_get_record(cluster, caller, args.records), args)
-            compare(prepare_invoke_endpoint(cluster, caller), args)
+            compare(prepare_invoke_endpoint(caller), args)
     results.finish()
 
 

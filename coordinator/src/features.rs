@@ -151,6 +151,13 @@ impl FeatureStoreClient {
         self.0.send_replace(Some(Arc::new(ReadBatcher::new(forwarder))));
     }
 
+    /// Returns the feature groups if this coordinator leads.
+    pub(crate) fn local_groups(&self) -> Option<Arc<FeatureGroups>> {
+        let batcher = self.0.borrow();
+        let leadership = batcher.as_ref()?.forwarder.leaderships.borrow();
+        Some(Arc::clone(&leadership.as_ref()?.features))
+    }
+
     /// Sends a request to the leader, and returns the response as JSON.
     pub(crate) async fn send(
         &self,

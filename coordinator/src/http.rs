@@ -84,7 +84,11 @@ impl HttpFrontend {
         frontends.queues = std::mem::take(&mut frontends.queues).merge(guarded_routes);
 
         let peers = watch::Sender::new(None);
-        let source = guard::RaftRecordSource(current_raft.clone(), peers.subscribe());
+        let source = guard::RaftRecordSource {
+            raft: current_raft.clone(),
+            peers: peers.subscribe(),
+            features: features.clone(),
+        };
         let gate = AccessGate::new(options.keys.clone(), frontends.audit.clone(), source);
         for router in
             [frontends.aws.as_mut(), frontends.apps.as_mut(), Some(&mut frontends.path_routes)]

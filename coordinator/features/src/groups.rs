@@ -9,7 +9,8 @@ use api::records::DesiredState;
 use coordinator_core::Records;
 use coordinator_core::kinds::Kind;
 use coordinator_core::kinds::feature_group::{
-    FeatureGroup, FeatureStoreRequest, MAX_READ_IDS, TargetStore, WriteSummary, name_from_title,
+    FeatureGroup, FeatureGroupRecord, FeatureStoreRequest, MAX_READ_IDS, TargetStore, WriteSummary,
+    name_from_title,
 };
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -131,16 +132,31 @@ impl FeatureGroups {
         title: &str,
         request: FeatureStoreRequest,
     ) -> Result<String> {
+        Ok(self.handle_request_with_group(title, request).await?.1)
+    }
+
+    /// Like [`Self::handle_request`], but also returns the group's definition.
+    ///
+    /// # Errors
+    /// See [`FeatureStoreError`].
+    pub async fn handle_request_with_group(
+        &self,
+        title: &str,
+        request: FeatureStoreRequest,
+    ) -> Result<(Arc<FeatureGroupRecord>, String)> {
         let (group, schema) = self.get_or_open(title, false)?;
+        let definition = Arc::clone(&schema.group);
+
         let on_timeout = |_| Err(FeatureStoreError::Unavailable(group.timeout_reason()));
         let result = timeout(REQUEST_TIMEOUT, dispatch_request(&group, schema, request)).await;
-        result.unwrap_or_else(on_timeout).map_err(|error| match error {
+        let json = result.unwrap_or_else(on_timeout).map_err(|error| match error {
             FeatureStoreError::Invalid(_)
             | FeatureStoreError::NotFound(_)
             | FeatureStoreError::Conflict(_)
             | FeatureStoreError::InRow { .. } => error,
             _ => error.with_prefix(&format!("feature group `{title}`: ")),
-        })
+        })?;
+        Ok((definition, json))
     }
 
     /// Erases a group that is being deleted: writes its last rows to the offline store, and deletes

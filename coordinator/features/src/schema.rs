@@ -1,5 +1,7 @@
 //! A feature group's schema, and the validation of requests against it. This module does no I/O.
 
+use std::sync::Arc;
+
 use api::records::DesiredState;
 use coordinator_core::kinds::feature_group::{
     self, Feature, FeatureGroupRecord, FeatureValues, MAX_TTL_SECONDS, RecordDeletion, TargetStore,
@@ -24,7 +26,7 @@ const WRITES_JSON_PREFIX: &[u8] = br#"{"put":["#;
 #[derive(Debug)]
 pub(crate) struct GroupSchema {
     pub(crate) version: u64,
-    pub(crate) group: FeatureGroupRecord,
+    pub(crate) group: Arc<FeatureGroupRecord>,
     pub(crate) layout: RowLayout,
 }
 
@@ -50,7 +52,7 @@ pub(crate) enum WriteOperation {
 
 impl GroupSchema {
     pub(crate) fn new(version: u64, group: FeatureGroupRecord) -> Self {
-        Self { version, layout: RowLayout::new(&group.spec.features), group }
+        Self { version, layout: RowLayout::new(&group.spec.features), group: Arc::new(group) }
     }
 
     pub(crate) fn title(&self) -> &str {

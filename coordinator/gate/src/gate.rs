@@ -12,6 +12,7 @@ use api::caller::{AuthMethod, Caller, Frontend};
 use api::lock;
 use axum::extract::ConnectInfo;
 use axum::http::{Extensions, StatusCode};
+use coordinator_core::kinds::feature_group::FeatureStoreRequest;
 use coordinator_core::kinds::team::{self, ApiKey};
 use coordinator_core::permissions::{Permissions, project_of, project_of_uri, project_of_workload};
 use coordinator_core::{Millis, Records, full_name};
@@ -20,6 +21,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::authorized_request::AuthorizedRequest;
 use crate::error::AccessError;
+use crate::feature_reads::FeatureRead;
 use crate::rate_limiter::RateLimiter;
 
 /// Maximum number of callers whose permissions are cached.
@@ -51,6 +53,13 @@ pub trait RecordSource: Send + Sync {
     /// Waits until the records include everything that the leader has committed so far. Returns
     /// `false` if there is no leader, or if this coordinator turns out to have lost its leadership.
     fn catch_up(&self) -> Pin<Box<dyn Future<Output = bool> + Send>>;
+    /// Executes a request for the feature group with this id, without checking permissions. Returns
+    /// `None` if this coordinator does not lead, or if the request fails.
+    fn execute_feature_request(
+        &self,
+        group_id: String,
+        request: FeatureStoreRequest,
+    ) -> Pin<Box<dyn Future<Output = Option<FeatureRead>> + Send + '_>>;
 }
 
 /// A caller's permissions at one log index.
@@ -371,6 +380,10 @@ impl AccessGate {
         rejection
     }
 
+    pub(crate) fn source(&self) -> &dyn RecordSource {
+        &*self.0.source
+    }
+
     pub(crate) fn audit(&self) -> &AuditSink {
         &self.0.audit
     }
@@ -443,6 +456,14 @@ mod tests {
         fn catch_up(&self) -> Pin<Box<dyn Future<Output = bool> + Send>> {
             self.is_current.store(self.can_catch_up, Ordering::Relaxed);
             Box::pin(ready(self.can_catch_up))
+        }
+
+        fn execute_feature_request(
+            &self,
+            _: String,
+            _: FeatureStoreRequest,
+        ) -> Pin<Box<dyn Future<Output = Option<FeatureRead>> + Send + '_>> {
+            Box::pin(ready(None))
         }
     }
 

@@ -8,9 +8,11 @@
 
 mod authorized_request;
 mod error;
+mod feature_reads;
 mod gate;
 mod rate_limiter;
 
 pub use self::authorized_request::AuthorizedRequest;
 pub use self::error::AccessError;
+pub use self::feature_reads::FeatureRead;
 pub use self::gate::{AccessGate, KeysOnly, RecordSource, peer_ip};

@@ -10,16 +10,17 @@ use axum::http::request::Parts;
 use axum::http::{HeaderMap, Method, StatusCode, Uri};
 use axum::response::Response;
 use coordinator_core::kinds::Kind;
-use coordinator_core::kinds::feature_group::{FeatureGroup, name_from_title};
+use coordinator_core::kinds::feature_group::{FeatureGroup, FeatureStoreRequest, name_from_title};
 use coordinator_core::permissions::{AccessRequest, Permissions};
 use coordinator_core::{Millis, Records};
-use gate::{AccessError, AccessGate, AuthorizedRequest, RecordSource};
+use gate::{AccessError, AccessGate, AuthorizedRequest, FeatureRead, RecordSource};
 use gateway::{
     ProofResult, RejectionKind, TrustedCaller, bearer_token, reject, unauthorized, with_retry_after,
 };
 use store::Credential;
 use tokio::sync::watch;
 
+use crate::features::FeatureStoreClient;
 use crate::raft_node::RaftHandle;
 use crate::rpc::peers::PeerClients;
 
@@ -27,35 +28,38 @@ use crate::rpc::peers::PeerClients;
 /// missing one.
 const LEADER_PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Gives the gate the records of the current Raft node, and that node's peers once they are known.
-pub(super) struct RaftRecordSource(
-    pub(super) watch::Receiver<RaftHandle>,
-    pub(super) watch::Receiver<Option<Arc<PeerClients>>>,
-);
+/// Gives the gate the records of the current Raft node.
+pub(super) struct RaftRecordSource {
+    pub(super) raft: watch::Receiver<RaftHandle>,
+    /// The node's peers, once they are known.
+    pub(super) peers: watch::Receiver<Option<Arc<PeerClients>>>,
+    pub(super) features: FeatureStoreClient,
+}
 
 impl RecordSource for RaftRecordSource {
     fn records(&self) -> Arc<Records> {
-        self.0.borrow().records()
+        self.raft.borrow().records()
     }
 
     fn applied_index(&self) -> u64 {
-        self.0.borrow().records_index()
+        self.raft.borrow().records_index()
     }
 
     fn has_caught_up(&self) -> bool {
-        self.0.borrow().status().has_caught_up
+        self.raft.borrow().status().has_caught_up
     }
 
     fn is_leader(&self) -> bool {
-        self.0.borrow().status().is_leader
+        self.raft.borrow().status().is_leader
     }
 
     fn is_cut_off(&self) -> bool {
-        self.0.borrow().is_cut_off()
+        self.raft.borrow().is_cut_off()
     }
 
     fn catch_up(&self) -> Pin<Box<dyn Future<Output = bool> + Send>> {
-        let (raft, peers) = (self.0.borrow().clone(), self.1.borrow().clone());
+        let raft = self.raft.borrow().clone();
+        let peers = self.peers.borrow().clone();
         let caught_up = async move {
             if raft.status().is_leader {
                 return raft.confirm_leadership().await.ok();
@@ -71,6 +75,18 @@ impl RecordSource for RaftRecordSource {
             Some(())
         };
         Box::pin(async move { caught_up.await.is_some() })
+    }
+
+    fn execute_feature_request(
+        &self,
+        group_id: String,
+        request: FeatureStoreRequest,
+    ) -> Pin<Box<dyn Future<Output = Option<FeatureRead>> + Send + '_>> {
+        Box::pin(async move {
+            let groups = self.features.local_groups()?;
+            let (group, json) = groups.handle_request_with_group(&group_id, request).await.ok()?;
+            Some(FeatureRead { group, json })
+        })
     }
 }
 

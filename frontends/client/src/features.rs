@@ -13,6 +13,7 @@ use coordinator_core::kinds::feature_group::{
 };
 use serde::de::DeserializeOwned;
 use serde_json::json;
+use serde_json::value::RawValue;
 
 use crate::client::ClusterClient;
 use crate::error::{ClientError, Result, is_retryable};
@@ -184,6 +185,16 @@ impl ClusterClient {
     /// Returns the backlog of writes that have not reached the offline store yet.
     pub async fn feature_backlog(&self, group: &str) -> Result<OfflineBacklog> {
         self.execute_feature_request(group, &FeatureStoreRequest::Backlog).await
+    }
+
+    /// Sends any request, and returns the response as JSON.
+    pub async fn execute_features_raw(
+        &self,
+        group: &str,
+        request: &FeatureStoreRequest,
+    ) -> Result<String> {
+        let json: Box<RawValue> = self.execute_feature_request(group, request).await?;
+        Ok(Box::<str>::from(json).into())
     }
 
     async fn execute_feature_request<T: DeserializeOwned>(

@@ -1,11 +1,15 @@
 //! Verifies each request's signature and routes it to the AWS service that it addresses.
 
+use std::sync::Arc;
+
 use axum::Router;
-use axum::body::to_bytes;
+use axum::body::{Body, Bytes, to_bytes};
 use axum::extract::{Request, State};
-use axum::http::{HeaderMap, HeaderName, header};
+use axum::http::request::Parts;
+use axum::http::{HeaderMap, HeaderName, HeaderValue, header};
 use axum::response::{IntoResponse, Response};
 use coordinator_core::full_name::PROJECT_SEPARATOR;
+use gate::AuthorizedRequest;
 use gateway::{EncryptedTransport, RequestId};
 use serde_json::Value;
 
@@ -17,7 +21,9 @@ use crate::experiments::points;
 use crate::features::{athena, records};
 use crate::metrics::cbor;
 use crate::signature::RequestSignature;
-use crate::{identity, logs, members, metrics, operations, permissions, runtime, scaling, sizes};
+use crate::{
+    identity, logs, members, metrics, on_heap, operations, permissions, runtime, scaling, sizes,
+};
 
 const REQUEST_ID_HEADER: HeaderName = HeaderName::from_static("x-amzn-requestid");
 /// The largest request body, except for S3.
@@ -26,7 +32,20 @@ const MAX_REQUEST_BYTES: usize = 8 << 20;
 /// The suffixes of JSON keys that hold names or ARNs.
 const NAME_KEY_SUFFIXES: [&str; 4] = ["Name", "Arn", "ARN", "ResourceId"];
 
-type Services = (ApiContext, S3Frontend);
+struct Services {
+    api: ApiContext,
+    s3: S3Frontend,
+}
+
+/// A request that has passed the signature, permission and member checks.
+struct CheckedRequest<'a> {
+    api: &'a ApiContext,
+    authorization: &'a AuthorizedRequest,
+    caller: &'a ApiCaller,
+    signature: RequestSignature<'a>,
+    head: &'a Parts,
+    body: Bytes,
+}
 
 /// Builds a router that handles every path.
 ///
@@ -35,173 +54,200 @@ type Services = (ApiContext, S3Frontend);
 pub fn router(options: ApiOptions) -> std::io::Result<Router> {
     let api = ApiContext::new(options)?;
     let s3 = S3Frontend::new(&api)?;
-    Ok(Router::new().fallback(handle_request).with_state((api, s3)))
+    Ok(Router::new().fallback(handle_request).with_state(Arc::new(Services { api, s3 })))
 }
 
-async fn handle_request(State((api, s3)): State<Services>, request: Request) -> Response {
-    let (head, body) = request.into_parts();
-    let service =
-        RequestSignature::from_headers(&head.headers).map(|signature| signature.service.to_owned());
+async fn handle_request(State(services): State<Arc<Services>>, request: Request) -> Response {
     // Requests without a signature header also go to S3, which allows presigned URLs and unsigned
     // requests. The exception is a request with `x-amz-target`, which marks a JSON API call.
-    if service.map_or(!head.headers.contains_key("x-amz-target"), |service| service == "s3") {
-        return s3.serve(Request::from_parts(head, body)).await;
+    let is_for_s3 = match RequestSignature::from_headers(request.headers()) {
+        Some(signature) => signature.service == "s3",
+        None => !request.headers().contains_key("x-amz-target"),
+    };
+    if is_for_s3 {
+        return on_heap(|| services.s3.clone().serve(request)).await;
     }
 
-    let cbor_operation = cbor::operation(&head).map(str::to_owned);
-    let dispatch = async {
-        let body_error = |error| {
-            ApiError::validation(format!(
-                "the request is incomplete, or has more than {MAX_REQUEST_BYTES} bytes: {error}"
-            ))
-        };
-        let body = match runtime::endpoint_from_path(head.uri.path()) {
-            Some(_) => runtime::read_body(body).await?,
-            None => to_bytes(body, MAX_REQUEST_BYTES).await.map_err(body_error)?,
-        };
-
-        let (signature, authorization, full_endpoint_name) =
-            permissions::authorize_request(&api.options, &head, &body).await?;
-        let api = api.with_authorization(&authorization);
-        let api = match members::review_http_request(&api, signature.service, &head, &body) {
-            Ok(api) => api,
-            Err(refusal) => return Ok(members::refusal_response(signature.service, refusal)),
-        };
-        let user = authorization.caller().user.clone();
-        let region = signature.region.to_owned();
-        let respond =
-            |payload: &Value| json_response(payload, authorization.permissions().only_project());
-        let host = head.headers.get(header::HOST).and_then(|host| host.to_str().ok());
-        let scheme = head.extensions.get::<EncryptedTransport>().map_or("http", |_| "https");
-        let url = format!("{scheme}://{}", host.unwrap_or_default());
-        let caller = ApiCaller { user, region, url, polling: detect_polling_style(&head.headers) };
-
-        if let Some(endpoint) = runtime::endpoint_from_path(head.uri.path()) {
-            let endpoint = full_endpoint_name.unwrap_or_else(|| endpoint.to_owned());
-            return runtime::invoke(&caller, &endpoint, head, body).await;
-        }
-        if let Some(endpoint) = asynchronous::endpoint_from_path(head.uri.path()) {
-            let endpoint = full_endpoint_name.unwrap_or_else(|| endpoint.to_owned());
-            return asynchronous::invoke(&caller, &authorization, &endpoint, head, body).await;
-        }
-        if let Some(operation) = points::operation_for_path(head.uri.path()) {
-            return Ok(respond(
-                &points::handle_operation(&api, operation, &sizes::parse_request(&body)?).await?,
-            ));
-        }
-        if records::handles_path(head.uri.path()) {
-            return Ok(respond(&records::handle_operation(&api, &head, &body).await?));
-        }
-        if signature.service == "athena" {
-            let (operation, request) = parse_json_request(&head.headers, &body)?;
-            let (operation, request) = athena::resolve_operation(&head, operation, request);
-            let call = OperationCall::new(&api, &caller, &operation, &request);
-            return Ok(respond(&athena::answer(call).await?));
-        }
-        if signature.service == "lambda" {
-            return crate::functions::handle_request(&api, &caller, &head, &body).await;
-        }
-        if signature.service == "scheduler" {
-            return Ok(respond(
-                &crate::scheduler::handle_request(&api, &caller, &head, &body).await?,
-            ));
-        }
-
-        if let ("monitoring", Some(operation)) = (signature.service, &cbor_operation) {
-            let request = cbor::parse_request(&metrics::decompress_body(&head.headers, body)?)?;
-            let call = OperationCall::new(&api, &caller, operation, &request);
-            let mut payload = metrics::handle_operation(call).await?;
-            if let Some(project) = authorization.permissions().only_project() {
-                strip_project_suffix("", &mut payload, &format!("{PROJECT_SEPARATOR}{project}"));
-            }
-            return Ok(cbor::response(&payload));
-        }
-
-        if head.uri.path() != "/" {
-            let message = format!("there is nothing at {} here", head.uri.path());
-            return Err(ApiError::new("UnknownOperationException", message));
-        }
-        match signature.service {
-            "sagemaker" => {
-                let (operation, mut request) = parse_json_request(&head.headers, &body)?;
-                if operation == outside::OPERATION {
-                    return outside::get_object(&api.options.store, &authorization, &request).await;
-                }
-
-                operations::validate_and_normalize(&api, &operation, &mut request)?;
-                crate::ecr::pin_registry_images(&api, &mut request).await?;
-                permissions::authorize_uris(&api.options, &authorization, &operation, &request)
-                    .await?;
-                let call = OperationCall::new(&api, &caller, &operation, &request);
-                let api = &members::review_call(call).await?;
-                Ok(respond(&operations::handle_operation(OperationCall { api, ..call }).await?))
-            }
-            "logs" => {
-                let (operation, request) = parse_json_request(&head.headers, &body)?;
-                Ok(respond(&logs::handle_operation(&api, &operation, &request).await?))
-            }
-            "monitoring" => {
-                let (operation, request) = parse_json_request(
-                    &head.headers,
-                    &metrics::decompress_body(&head.headers, body)?,
-                )?;
-                Ok(respond(
-                    &metrics::handle_operation(OperationCall::new(
-                        &api, &caller, &operation, &request,
-                    ))
-                    .await?,
-                ))
-            }
-            "application-autoscaling" => {
-                let (operation, request) = parse_json_request(&head.headers, &body)?;
-                Ok(respond(
-                    &scaling::handle_operation(OperationCall::new(
-                        &api, &caller, &operation, &request,
-                    ))
-                    .await?,
-                ))
-            }
-            "codebuild" => {
-                let (operation, request) = parse_json_request(&head.headers, &body)?;
-                let call = OperationCall::new(&api, &caller, &operation, &request);
-                Ok(respond(&crate::codebuild::answer(call).await?))
-            }
-            "ecr" => {
-                let (operation, request) = parse_json_request(&head.headers, &body)?;
-                let call = OperationCall::new(&api, &caller, &operation, &request);
-                // ECR names are not record names, so no project suffix is stripped.
-                Ok(json_response(
-                    &crate::ecr::handle_operation(call, &authorization, signature.access_key)
-                        .await?,
-                    None,
-                ))
-            }
-            "sns" => Ok(crate::topics::handle_request(&caller, &body)),
-            "sts" | "iam" if body.len() > sizes::MAX_STRING_BYTES => {
-                Err(ApiError::validation(format!(
-                    "the request has {} bytes, expected at most {}",
-                    body.len(),
-                    sizes::MAX_STRING_BYTES
-                )))
-            }
-            "sts" | "iam" => Ok(identity::handle_request(&api, &caller, &body).await),
-            other => Err(ApiError::new(
-                "UnknownOperationException",
-                format!("the service `{other}` is not available here"),
-            )),
-        }
-    };
-
-    let mut response: Response = match dispatch.await {
+    let (head, body) = request.into_parts();
+    let is_cbor = cbor::operation(&head).is_some();
+    let mut response = match check_and_dispatch(&services.api, head, body).await {
         Ok(response) => response,
-        Err(error) if cbor_operation.is_some() => cbor::error_response(error),
+        Err(error) if is_cbor => cbor::error_response(error),
         Err(error) => error.into_response(),
     };
+
     // Clients display the request id.
+    if let Some(id) = RequestId::current() {
+        response.headers_mut().insert(REQUEST_ID_HEADER, id.to_header_value());
+    }
     response
-        .headers_mut()
-        .extend(RequestId::current().map(|id| (REQUEST_ID_HEADER, id.to_header_value())));
-    response
+}
+
+/// Handles a request for any service except S3.
+async fn check_and_dispatch(api: &ApiContext, head: Parts, body: Body) -> Result<Response> {
+    let body_error = |error| {
+        ApiError::validation(format!(
+            "the request is incomplete, or has more than {MAX_REQUEST_BYTES} bytes: {error}"
+        ))
+    };
+    let body = match runtime::endpoint_from_path(head.uri.path()) {
+        Some(_) => runtime::read_body(body).await?,
+        None => to_bytes(body, MAX_REQUEST_BYTES).await.map_err(body_error)?,
+    };
+
+    let (signature, authorization, full_endpoint_name) =
+        permissions::authorize_request(&api.options, &head, &body).await?;
+    let api = api.with_authorization(&authorization);
+    let api = match members::review_http_request(&api, signature.service, &head, &body) {
+        Ok(api) => api,
+        Err(refusal) => return Ok(members::refusal_response(signature.service, refusal)),
+    };
+
+    if let Some(group) = records::group_of_get_record(&head) {
+        let json = records::get_record(&api, group, &head.uri).await?;
+        return Ok(json_text_response(json));
+    }
+
+    let caller = describe_caller(&authorization, &signature, &head);
+    if let Some(endpoint) = runtime::endpoint_from_path(head.uri.path()) {
+        let endpoint = full_endpoint_name.unwrap_or_else(|| endpoint.to_owned());
+        return runtime::invoke(&caller, &endpoint, head, body).await;
+    }
+
+    // The remaining futures are large, and the frequent requests above should not have to move them.
+    if let Some(endpoint) = asynchronous::endpoint_from_path(head.uri.path()) {
+        let endpoint = full_endpoint_name.unwrap_or_else(|| endpoint.to_owned());
+        return on_heap(|| asynchronous::invoke(&caller, &authorization, &endpoint, head, body))
+            .await;
+    }
+
+    let request = CheckedRequest {
+        api: &api,
+        authorization: &authorization,
+        caller: &caller,
+        signature,
+        head: &head,
+        body,
+    };
+    on_heap(|| dispatch_to_service(request)).await
+}
+
+fn describe_caller(
+    authorization: &AuthorizedRequest,
+    signature: &RequestSignature<'_>,
+    head: &Parts,
+) -> ApiCaller {
+    let host = head.headers.get(header::HOST).and_then(|host| host.to_str().ok());
+    let scheme = head.extensions.get::<EncryptedTransport>().map_or("http://", |_| "https://");
+    ApiCaller {
+        user: authorization.caller().user.clone(),
+        region: signature.region.to_owned(),
+        url: [scheme, host.unwrap_or_default()].concat(),
+        polling: detect_polling_style(&head.headers),
+    }
+}
+
+async fn dispatch_to_service(request: CheckedRequest<'_>) -> Result<Response> {
+    let CheckedRequest { api, authorization, caller, signature, head, body } = request;
+    let respond =
+        |payload: &Value| json_response(payload, authorization.permissions().only_project());
+
+    if let Some(operation) = points::operation_for_path(head.uri.path()) {
+        return Ok(respond(
+            &points::handle_operation(api, operation, &sizes::parse_request(&body)?).await?,
+        ));
+    }
+    if records::handles_path(head.uri.path()) {
+        return Ok(respond(&records::handle_operation(api, head, &body).await?));
+    }
+    if signature.service == "athena" {
+        let (operation, request) = parse_json_request(&head.headers, &body)?;
+        let (operation, request) = athena::resolve_operation(head, operation, request);
+        let call = OperationCall::new(api, caller, &operation, &request);
+        return Ok(respond(&athena::answer(call).await?));
+    }
+    if signature.service == "lambda" {
+        return crate::functions::handle_request(api, caller, head, &body).await;
+    }
+    if signature.service == "scheduler" {
+        return Ok(respond(&crate::scheduler::handle_request(api, caller, head, &body).await?));
+    }
+
+    if let ("monitoring", Some(operation)) = (signature.service, cbor::operation(head)) {
+        let request = cbor::parse_request(&metrics::decompress_body(&head.headers, body)?)?;
+        let call = OperationCall::new(api, caller, operation, &request);
+        let mut payload = metrics::handle_operation(call).await?;
+        if let Some(project) = authorization.permissions().only_project() {
+            strip_project_suffix("", &mut payload, &format!("{PROJECT_SEPARATOR}{project}"));
+        }
+        return Ok(cbor::response(&payload));
+    }
+
+    if head.uri.path() != "/" {
+        let message = format!("there is nothing at {} here", head.uri.path());
+        return Err(ApiError::new("UnknownOperationException", message));
+    }
+    match signature.service {
+        "sagemaker" => {
+            let (operation, mut request) = parse_json_request(&head.headers, &body)?;
+            if operation == outside::OPERATION {
+                return outside::get_object(&api.options.store, authorization, &request).await;
+            }
+
+            operations::validate_and_normalize(api, &operation, &mut request)?;
+            crate::ecr::pin_registry_images(api, &mut request).await?;
+            permissions::authorize_uris(&api.options, authorization, &operation, &request).await?;
+            let call = OperationCall::new(api, caller, &operation, &request);
+            let api = &members::review_call(call).await?;
+            Ok(respond(&operations::handle_operation(OperationCall { api, ..call }).await?))
+        }
+        "logs" => {
+            let (operation, request) = parse_json_request(&head.headers, &body)?;
+            Ok(respond(&logs::handle_operation(api, &operation, &request).await?))
+        }
+        "monitoring" => {
+            let (operation, request) =
+                parse_json_request(&head.headers, &metrics::decompress_body(&head.headers, body)?)?;
+            Ok(respond(
+                &metrics::handle_operation(OperationCall::new(api, caller, &operation, &request))
+                    .await?,
+            ))
+        }
+        "application-autoscaling" => {
+            let (operation, request) = parse_json_request(&head.headers, &body)?;
+            Ok(respond(
+                &scaling::handle_operation(OperationCall::new(api, caller, &operation, &request))
+                    .await?,
+            ))
+        }
+        "codebuild" => {
+            let (operation, request) = parse_json_request(&head.headers, &body)?;
+            let call = OperationCall::new(api, caller, &operation, &request);
+            Ok(respond(&crate::codebuild::answer(call).await?))
+        }
+        "ecr" => {
+            let (operation, request) = parse_json_request(&head.headers, &body)?;
+            let call = OperationCall::new(api, caller, &operation, &request);
+            // ECR names are not record names, so no project suffix is stripped.
+            Ok(json_response(
+                &crate::ecr::handle_operation(call, authorization, signature.access_key).await?,
+                None,
+            ))
+        }
+        "sns" => Ok(crate::topics::handle_request(caller, &body)),
+        "sts" | "iam" if body.len() > sizes::MAX_STRING_BYTES => {
+            Err(ApiError::validation(format!(
+                "the request has {} bytes, expected at most {}",
+                body.len(),
+                sizes::MAX_STRING_BYTES
+            )))
+        }
+        "sts" | "iam" => Ok(identity::handle_request(api, caller, &body).await),
+        other => Err(ApiError::new(
+            "UnknownOperationException",
+            format!("the service `{other}` is not available here"),
+        )),
+    }
 }
 
 /// Infers how the client polls from its user agent. boto3 marks waiter requests with `B` in its
@@ -241,8 +287,14 @@ fn json_response(payload: &Value, project: Option<&str>) -> Response {
         text = payload.to_string();
     }
 
-    let content_type = [(header::CONTENT_TYPE, "application/x-amz-json-1.1")];
-    (content_type, text).into_response()
+    json_text_response(text)
+}
+
+fn json_text_response(json: String) -> Response {
+    let mut response = Response::new(json.into());
+    let content_type = HeaderValue::from_static("application/x-amz-json-1.1");
+    response.headers_mut().insert(header::CONTENT_TYPE, content_type);
+    response
 }
 
 /// Removes `project_suffix` from the fields that hold names and ARNs.

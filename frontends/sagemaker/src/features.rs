@@ -2,6 +2,7 @@
 //! record also keeps request fields that have no effect here, so that responses can return them.
 
 pub(crate) mod athena;
+mod record_response;
 pub(crate) mod records;
 mod rows;
 

@@ -64,8 +64,8 @@ use serde_json::Value;
 use self::context::{ApiCaller, ApiContext, OperationCall};
 use self::error::Result;
 
-/// Creates a future on the heap. Unoptimized builds would otherwise keep the futures of all modules
-/// in the dispatcher's stack frame.
+/// Creates a future on the heap, so that it does not enlarge its caller's. With a plain `Box::pin`, a
+/// development build would still keep the futures of all modules in the dispatcher's stack frame.
 fn on_heap<F: Future>(create: impl FnOnce() -> F) -> std::pin::Pin<Box<F>> {
     Box::pin(create())
 }

@@ -3,7 +3,7 @@
 //!
 //! Source: "Create a signed AWS API request" in AWS's IAM user guide.
 
-use std::collections::HashSet;
+use std::borrow::Cow;
 
 use api::caller::Caller;
 use api::config::StoreSection;
@@ -20,6 +20,9 @@ use crate::error::{ApiError, Result};
 use crate::keys::{secret_key, store_credentials, user_from_access_key};
 
 const ALGORITHM: &str = "AWS4-HMAC-SHA256";
+/// The last part of every credential scope.
+const SCOPE_END: &str = "aws4_request";
+const TYPICAL_CANONICAL_REQUEST_BYTES: usize = 512;
 /// The largest allowed difference between the client's and the server's clocks.
 const MAX_CLOCK_SKEW_MINUTES: i64 = 15;
 
@@ -94,12 +97,13 @@ impl<'a> RequestSignature<'a> {
             |message: &str| ApiError::denied("InvalidSignatureException", message);
         // Reject duplicate names. Each repeat would hash its header again, so a small request could
         // cause a lot of work.
-        let mut signed_headers = HashSet::new();
-        if !self.signed_headers.split(';').all(|name| signed_headers.insert(name)) {
+        let mut signed_headers = Vec::from_iter(self.signed_headers.split(';'));
+        signed_headers.sort_unstable();
+        if signed_headers.windows(2).any(|pair| pair[0] == pair[1]) {
             return Err(invalid_signature("SignedHeaders lists a header twice"));
         }
 
-        let is_signed = |name: &str| signed_headers.contains(name);
+        let is_signed = |name: &str| signed_headers.binary_search(&name).is_ok();
         let must_be_signed = |name: &&str| *name == "host" || name.starts_with("x-amz-");
         if let Some(name) = request_parts
             .headers
@@ -159,51 +163,86 @@ impl<'a> RequestSignature<'a> {
     }
 
     fn is_signed_with(&self, secret: &Secret, timestamp: &str, canonical_request: &str) -> bool {
-        let scope = format!("{}/{}/{}/aws4_request", self.date, self.region, self.service);
-        let string_to_sign = format!(
-            "{ALGORITHM}\n{timestamp}\n{scope}\n{}",
-            hex(Sha256::digest(canonical_request))
-        );
-
-        let mut key = format!("AWS4{}", secret.reveal()).into_bytes();
-        for part in [self.date, self.region, self.service, "aws4_request", &string_to_sign] {
-            let Ok(mut mac) = <Hmac<Sha256>>::new_from_slice(&key) else { return false };
-            mac.update(part.as_bytes());
-            key = mac.finalize().into_bytes().to_vec();
+        let Self { date, region, service, .. } = *self;
+        let mut key = hmac_sha256(["AWS4", secret.reveal()].concat().as_bytes(), date);
+        for part in [region, service, SCOPE_END] {
+            key = hmac_sha256(&key, part);
         }
-        hex(&key).as_bytes().ct_eq(self.signature.as_bytes()).into()
+
+        let scope = [date, region, service, SCOPE_END].join("/");
+        let request_digest = hex(Sha256::digest(canonical_request));
+        let string_to_sign = [ALGORITHM, timestamp, &scope, &request_digest].join("\n");
+        hex(hmac_sha256(&key, &string_to_sign)).as_bytes().ct_eq(self.signature.as_bytes()).into()
     }
 
     /// Builds the canonical request, which is the form that clients sign.
     fn canonical_request(&self, request_parts: &Parts, path: &str, body_digest: &str) -> String {
-        let mut query: Vec<String> = request_parts
-            .uri
-            .query()
-            .unwrap_or_default()
-            .split('&')
-            .map(|pair| {
-                if pair.is_empty() || pair.contains('=') {
-                    pair.to_owned()
-                } else {
-                    format!("{pair}=")
-                }
-            })
-            .collect();
-        query.sort();
+        let mut text = String::with_capacity(TYPICAL_CANONICAL_REQUEST_BYTES);
+        text.extend([request_parts.method.as_str(), "\n", path, "\n"]);
+        push_canonical_query(&mut text, request_parts.uri.query().unwrap_or_default());
+        text.push('\n');
 
-        let headers = self.signed_headers.split(';').map(|name| {
-            let values = request_parts.headers.get_all(name).iter().map(|value| {
-                let text = String::from_utf8_lossy(value.as_bytes());
-                text.split_ascii_whitespace().collect::<Vec<_>>().join(" ")
-            });
-            format!("{name}:{}\n", values.collect::<Vec<_>>().join(","))
-        });
+        for name in self.signed_headers.split(';') {
+            push_canonical_header(&mut text, name, &request_parts.headers);
+        }
+        text.extend(["\n", self.signed_headers, "\n", body_digest]);
+        text
+    }
+}
 
-        let query = query.join("&");
-        let headers = headers.collect::<String>();
-        format!(
-            "{}\n{path}\n{query}\n{headers}\n{}\n{body_digest}",
-            request_parts.method, self.signed_headers
-        )
+fn hmac_sha256(key: &[u8], message: &str) -> [u8; 32] {
+    let mut mac = <Hmac<Sha256>>::new_from_slice(key).expect("HMAC accepts keys of any length");
+    mac.update(message.as_bytes());
+    mac.finalize().into_bytes().into()
+}
+
+/// Appends the query's parameters in sorted order, each with an `=`.
+fn push_canonical_query(text: &mut String, query: &str) {
+    let parameters = query.split('&').map(|pair| match pair.is_empty() || pair.contains('=') {
+        true => Cow::Borrowed(pair),
+        false => Cow::Owned(format!("{pair}=")),
+    });
+    let mut parameters = Vec::from_iter(parameters);
+    parameters.sort_unstable();
+    text.push_str(&parameters.join("&"));
+}
+
+/// Appends a header's line. Commas separate its values, and single spaces their words.
+fn push_canonical_header(text: &mut String, name: &str, headers: &HeaderMap) {
+    text.extend([name, ":"]);
+    for (value_index, value) in headers.get_all(name).iter().enumerate() {
+        text.extend((value_index > 0).then_some(','));
+
+        let value = String::from_utf8_lossy(value.as_bytes());
+        for (word_index, word) in value.split_ascii_whitespace().enumerate() {
+            text.extend((word_index > 0).then_some(' '));
+            text.push_str(word);
+        }
+    }
+    text.push('\n');
+}
+
+#[cfg(test)]
+mod tests {
+    use axum::http::Request;
+
+    use super::*;
+
+    #[test]
+    fn the_canonical_request_sorts_the_query_and_normalizes_the_headers() {
+        let authorization =
+            "AWS4-HMAC-SHA256 Credential=K/d/r/s/aws4_request, SignedHeaders=a;b;c, Signature=0";
+        let request = Request::get("/path?z=1&flag&b=2")
+            .header(header::AUTHORIZATION, authorization)
+            .header("a", " one   two ")
+            .header("a", "three")
+            .header("b", "");
+        let (head, ()) = request.body(()).expect("a request").into_parts();
+
+        let signature = RequestSignature::from_headers(&head.headers).expect("a signature");
+        assert_eq!(
+            signature.canonical_request(&head, "/path", "digest"),
+            "GET\n/path\nb=2&flag=&z=1\na:one two,three\nb:\nc:\n\na;b;c\ndigest"
+        );
     }
 }

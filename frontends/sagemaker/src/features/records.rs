@@ -3,19 +3,22 @@
 //!
 //! Follows botocore's `sagemaker-featurestore-runtime` service model.
 
-use axum::http::StatusCode;
+use std::borrow::Cow;
+
 use axum::http::request::Parts;
-use chrono::{DateTime, SecondsFormat};
+use axum::http::{Method, StatusCode, Uri};
 use coordinator_core::kinds::feature_group::{
-    FeatureGroupRecord, FeatureValues, OnlineRecord, RecordDeletion, TargetStore, WriteBatch,
-    display_title,
+    FeatureStoreRequest, FeatureValues, RecordDeletion, TargetStore, WriteBatch, display_title,
 };
+use gate::FeatureRead;
 use percent_encoding::percent_decode_str;
 use serde_json::{Value, json};
 
+use super::record_response::{RecordResponse, parse_records};
 use super::{array_items, find, name_from_arn, parse_ttl_seconds};
 use crate::context::ApiContext;
 use crate::error::{ApiError, Result};
+use crate::on_heap;
 use crate::values::{get_str, string_items};
 
 /// SageMaker's limits on records per `BatchGetRecord` and per `BatchWriteRecord`.
@@ -29,6 +32,37 @@ pub(crate) fn handles_path(path: &str) -> bool {
     path.starts_with("/FeatureGroup/") || matches!(path, "/BatchGetRecord" | "/BatchWriteRecord")
 }
 
+/// Returns the feature group in the path, still percent-encoded, if the request is a `GetRecord`.
+pub(crate) fn group_of_get_record(head: &Parts) -> Option<&str> {
+    let rest = head.uri.path().strip_prefix("/FeatureGroup/")?;
+    let (group, action) = rest.split_once('/').unwrap_or((rest, ""));
+    (head.method == Method::GET && action.is_empty()).then_some(group)
+}
+
+/// Handles `GetRecord`, and returns the response as JSON.
+pub(crate) async fn get_record(api: &ApiContext, encoded_group: &str, uri: &Uri) -> Result<String> {
+    let mut id = None;
+    let mut expiry_mode = None;
+    let mut feature_names = Vec::new();
+    for (name, value) in form_urlencoded::parse(uri.query().unwrap_or_default().as_bytes()) {
+        match &*name {
+            "RecordIdentifierValueAsString" => id = id.or(Some(value)),
+            "ExpirationTimeResponse" => expiry_mode = expiry_mode.or(Some(value)),
+            "FeatureName" => feature_names.push(value.into_owned()),
+            _ => {}
+        }
+    }
+
+    let group = percent_decode_str(encoded_group).decode_utf8_lossy();
+    let ids = [id.map(Cow::into_owned).unwrap_or_default()];
+    let read = read_records(api, &group, &ids, &feature_names).await.map_err(to_runtime_error)?;
+
+    let with_expiry = expiry_mode.as_deref() == Some("Enabled");
+    let record = parse_records(&read.group.spec, &read.json, with_expiry)?.pop().flatten();
+    Ok(record.as_ref().map_or_else(|| "{}".to_owned(), RecordResponse::to_json))
+}
+
+/// Handles every operation except `GetRecord`.
 pub(crate) async fn handle_operation(api: &ApiContext, head: &Parts, body: &[u8]) -> JsonResult {
     route(api, head, body).await.map_err(to_runtime_error)
 }
@@ -71,12 +105,6 @@ async fn route(api: &ApiContext, head: &Parts, body: &[u8]) -> JsonResult {
         ("POST", "BatchGetRecord") => return batch_get(api, &request).await,
         ("POST", "BatchWriteRecord") => return batch_write(api, &request, idempotency_key).await,
         ("POST", "ListRecords") => return list(api, group, &request).await,
-        ("GET", "") => {
-            let feature_names = query_values("FeatureName").into_iter().cloned().collect();
-            let with_expiry = query_value("ExpirationTimeResponse") == "Enabled";
-            let records = read_records(api, group, vec![id], feature_names, with_expiry).await?;
-            return Ok(records.into_iter().flatten().next().unwrap_or_else(|| json!({})));
-        }
         ("PUT", "") => parse_put(&request)?,
         ("POST", "Record") => {
             let group = find(api, group).await?;
@@ -164,49 +192,26 @@ fn parse_values(record: &Value) -> Result<FeatureValues> {
     Ok(values)
 }
 
-/// Builds the `Record` and `ExpiresAt` response fields.
-fn record_response(
-    group: &FeatureGroupRecord,
-    stored_record: &OnlineRecord,
-    with_expiry: bool,
-) -> Value {
-    let stringify = |value: &Value| match value {
-        Value::String(_) | Value::Null => value.clone(),
-        number => number.to_string().into(),
-    };
-    let features = group.spec.features.iter().filter_map(|feature| {
-        let (member, value) = match stored_record.values.get(&feature.name)? {
-            Value::Array(elements) => {
-                ("ValueAsStringList", elements.iter().map(stringify).collect())
-            }
-            value => ("ValueAsString", stringify(value)),
-        };
-        Some(json!({ "FeatureName": feature.name, member: value }))
-    });
-
-    let mut record = json!({ "Record": features.collect::<Value>() });
-    let expiry =
-        stored_record.expires_ms.filter(|_| with_expiry).and_then(DateTime::from_timestamp_millis);
-    if let Some(time) = expiry {
-        record["ExpiresAt"] = time.to_rfc3339_opts(SecondsFormat::AutoSi, true).into();
-    }
-    record
-}
-
 async fn read_records(
     api: &ApiContext,
     group: &str,
-    ids: Vec<String>,
-    feature_names: Vec<String>,
-    with_expiry: bool,
-) -> Result<Vec<Option<Value>>> {
-    let group = find(api, group).await?;
-    let stored_records =
-        api.client.read_features(display_title(&group), ids, feature_names).await?;
-    Ok(stored_records
-        .iter()
-        .map(|stored_record| Some(record_response(&group, stored_record.as_ref()?, with_expiry)))
-        .collect())
+    ids: &[String],
+    feature_names: &[String],
+) -> Result<FeatureRead> {
+    let request = || FeatureStoreRequest::Read { ids: ids.into(), features: feature_names.into() };
+    if let Some(authorization) = &api.authorization
+        && let Some(read) =
+            authorization.read_features_as_leader(name_from_arn(group), request()).await
+    {
+        return Ok(read);
+    }
+
+    let call_leader = || async {
+        let group = find(api, group).await?;
+        let json = api.client.execute_features_raw(display_title(&group), &request()).await?;
+        Ok(FeatureRead { group: group.into(), json })
+    };
+    on_heap(call_leader).await
 }
 
 fn check_count(noun: &str, count: usize, max: usize) -> Result<()> {
@@ -242,20 +247,13 @@ async fn batch_get(api: &ApiContext, request: &Value) -> JsonResult {
 
         let mut batches = vec![ids.as_slice()];
         while let Some(ids) = batches.pop() {
-            match read_records(
-                api,
-                group,
-                ids.to_vec(),
-                string_items(&lookup["FeatureNames"]),
-                with_expiry,
-            )
-            .await
-            {
-                Ok(results) => {
+            match read_records(api, group, ids, &string_items(&lookup["FeatureNames"])).await {
+                Ok(read) => {
+                    let results = parse_records(&read.group.spec, &read.json, with_expiry)?;
                     records.extend(
                         ids.iter()
                             .zip(results)
-                            .filter_map(|(id, it)| Some(with_identifier(id, it?))),
+                            .filter_map(|(id, it)| Some(with_identifier(id, json!(it?)))),
                     );
                 }
                 Err(error) if error.is_temporary() => return Err(error),
