@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use jiff::tz::TimeZone;
-use parquet::basic::{LogicalType, TimeUnit, Type as Physical};
+use parquet::basic::{ConvertedType, LogicalType, TimeUnit, Type as Physical};
 use parquet::column::reader::{ColumnReader, ColumnReaderImpl, get_column_reader};
 use parquet::data_type::DataType;
 use parquet::errors::{ParquetError, Result};
@@ -18,6 +18,7 @@ use parquet::file::reader::ChunkReader;
 use parquet::record::Field;
 use parquet::schema::types::{ColumnDescPtr, ColumnDescriptor, Type};
 
+use crate::parquet::field_to_f64;
 use crate::parquet_bytes::{BoxingChunkReader, DynChunkReader};
 use crate::parquet_depth::{MAX_DEPTH, is_too_deep};
 use crate::parquet_pages::CheckedPageReader;
@@ -235,6 +236,24 @@ impl ColumnCursor<'_> {
     /// Reads up to `rows` rows; the batch is empty only at the end. Columns read with the same
     /// counts stay aligned.
     pub fn read<V>(&mut self, rows: usize, convert: impl Fn(Field) -> V) -> Result<ColumnBatch<V>> {
+        self.read_with(rows, &convert, |reader, descriptor, rows| {
+            read_batch(reader, descriptor, rows, &convert)
+        })
+    }
+
+    /// Like [`Self::read`], but converts the values to numbers, with NaN for those that are missing
+    /// or not numeric. This is several times faster for the common numeric types.
+    pub fn read_f32(&mut self, rows: usize) -> Result<ColumnBatch<f32>> {
+        self.read_with(rows, field_to_f32, read_f32_batch)
+    }
+
+    /// Reads stored rows with `decode`. `convert` is for the values of a range index.
+    fn read_with<V>(
+        &mut self,
+        rows: usize,
+        convert: impl Fn(Field) -> V,
+        decode: impl FnOnce(&mut ColumnReader, &ColumnDescPtr, usize) -> Result<ColumnBatch<V>>,
+    ) -> Result<ColumnBatch<V>> {
         while let Some(group) = self.file.metadata.row_groups().get(self.row_group) {
             let group_rows = usize::try_from(group.num_rows()).unwrap_or(0);
             let rows = rows.min(group_rows - self.rows_read);
@@ -264,7 +283,7 @@ impl ColumnCursor<'_> {
                             .insert(get_column_reader(self.descriptor.clone(), Box::new(pages)))
                     }
                 };
-                read_batch(reader, &self.descriptor, rows, convert)
+                decode(reader, &self.descriptor, rows)
             }));
             let corruption_message =
                 || format!("column `{}` is damaged", self.descriptor.path().string());
@@ -334,6 +353,46 @@ fn read_batch<V>(
     }
 }
 
+fn field_to_f32(field: Field) -> f32 {
+    field_to_f64(field) as f32
+}
+
+/// Gives the same values as [`read_batch`] with [`field_to_f32`], without a [`Field`] for each.
+fn read_f32_batch(
+    reader: &mut ColumnReader,
+    descriptor: &ColumnDescPtr,
+    rows: usize,
+) -> Result<ColumnBatch<f32>> {
+    use ColumnReader::{
+        DoubleColumnReader, FloatColumnReader, Int32ColumnReader, Int64ColumnReader,
+    };
+
+    match (reader, descriptor.converted_type()) {
+        (Int32ColumnReader(reader), ConvertedType::NONE | ConvertedType::INT_32) => {
+            Ok(RawBatch::read(reader, rows)?.into_f32(descriptor, |value| value as f32))
+        }
+        (Int32ColumnReader(reader), ConvertedType::UINT_8) => {
+            Ok(RawBatch::read(reader, rows)?.into_f32(descriptor, |value| f32::from(value as u8)))
+        }
+        // A logical type may mark the integers as times.
+        (Int64ColumnReader(reader), ConvertedType::NONE | ConvertedType::INT_64)
+            if matches!(
+                descriptor.logical_type_ref(),
+                None | Some(LogicalType::Integer { .. })
+            ) =>
+        {
+            Ok(RawBatch::read(reader, rows)?.into_f32(descriptor, |value| value as f64 as f32))
+        }
+        (FloatColumnReader(reader), _) => {
+            Ok(RawBatch::read(reader, rows)?.into_f32(descriptor, |value| value))
+        }
+        (DoubleColumnReader(reader), _) => {
+            Ok(RawBatch::read(reader, rows)?.into_f32(descriptor, |value| value as f32))
+        }
+        (reader, _) => read_batch(reader, descriptor, rows, field_to_f32),
+    }
+}
+
 /// Replaces times that are 250,000 years or more from 1970, such as a database's `infinity`. The
 /// `parquet` crate panics when it formats a time over 260,000 years away.
 #[inline]
@@ -354,22 +413,13 @@ fn read_typed_batch<T: DataType, V>(
     convert: impl Fn(Field) -> V,
     to_field: impl Fn(T::T) -> Result<Field>,
 ) -> Result<ColumnBatch<V>> {
-    let mut raw_values = Vec::new();
-    let mut definition_levels = Vec::new();
-    let mut repetition_levels = Vec::new();
-    let levels = (Some(&mut definition_levels), Some(&mut repetition_levels));
-    let (actual_rows, _, count) = reader.read_records(rows, levels.0, levels.1, &mut raw_values)?;
-    if actual_rows != rows {
-        return Err(ParquetError::General(format!("{actual_rows} rows, expected {rows}")));
-    }
-
-    // Both level lists are empty when each row has exactly one value.
+    let RawBatch { values: raw_values, mut definition_levels, repetition_levels } =
+        RawBatch::read(reader, rows)?;
     let max_definition_level = descriptor.max_def_level();
-    definition_levels.resize(count, max_definition_level);
-    repetition_levels.resize(count, 0);
+    definition_levels.resize(repetition_levels.len(), max_definition_level);
 
     let mut raw_values = raw_values.into_iter();
-    let mut values = Vec::with_capacity(count);
+    let mut values = Vec::with_capacity(definition_levels.len());
     for level in definition_levels {
         match if level == max_definition_level { raw_values.next() } else { None } {
             Some(value) => values.push(convert(to_field(value)?)),
@@ -377,4 +427,55 @@ fn read_typed_batch<T: DataType, V>(
         }
     }
     Ok(ColumnBatch { values, repetition_levels })
+}
+
+/// Rows of a column as Parquet stores them.
+struct RawBatch<V> {
+    /// The values that are not null.
+    values: Vec<V>,
+    /// One level for each value or null. Empty if the column can have no nulls.
+    definition_levels: Vec<i16>,
+    /// One level for each value or null.
+    repetition_levels: Vec<i16>,
+}
+
+impl<V> RawBatch<V> {
+    fn read<T: DataType<T = V>>(reader: &mut ColumnReaderImpl<T>, rows: usize) -> Result<Self> {
+        let mut values = Vec::new();
+        let mut definition_levels = Vec::new();
+        let mut repetition_levels = Vec::new();
+        let (actual_rows, _, level_count) = reader.read_records(
+            rows,
+            Some(&mut definition_levels),
+            Some(&mut repetition_levels),
+            &mut values,
+        )?;
+        if actual_rows != rows {
+            return Err(ParquetError::General(format!("{actual_rows} rows, expected {rows}")));
+        }
+
+        // A column without lists stores no repetition levels.
+        repetition_levels.resize(level_count, 0);
+        Ok(Self { values, definition_levels, repetition_levels })
+    }
+
+    fn into_f32(
+        self,
+        descriptor: &ColumnDescriptor,
+        convert: impl Fn(V) -> f32,
+    ) -> ColumnBatch<f32> {
+        let Self { values, definition_levels, repetition_levels } = self;
+        let has_nulls = values.len() < repetition_levels.len();
+        let mut numbers = values.into_iter().map(convert);
+        if !has_nulls {
+            return ColumnBatch { values: numbers.collect(), repetition_levels };
+        }
+
+        let max_definition_level = descriptor.max_def_level();
+        let cells = definition_levels.into_iter().map(|level| {
+            let number = if level == max_definition_level { numbers.next() } else { None };
+            number.unwrap_or(f32::NAN)
+        });
+        ColumnBatch { values: cells.collect(), repetition_levels }
+    }
 }

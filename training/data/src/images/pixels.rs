@@ -40,12 +40,16 @@ impl PixelBuffer {
 
     /// Appends one sample.
     pub(crate) fn extend(&mut self, sample: &[f32]) {
-        let fits_in_byte = |v: &f32| *v >= 0.0 && *v <= 255.0 && v.fract() == 0.0;
         if let Self::Bytes(values) = self {
-            if sample.iter().all(fits_in_byte) {
-                values.extend(sample.iter().map(|&v| v as u8));
+            let old_length = values.len();
+            values.extend(sample.iter().map(|value| round_to_byte(*value)));
+
+            // Unlike `all`, `fold` is vectorised.
+            let pairs = values[old_length..].iter().zip(sample);
+            if pairs.fold(true, |is_exact, (byte, value)| is_exact & (f32::from(*byte) == *value)) {
                 return;
             }
+            values.truncate(old_length);
             *self = Self::Floats(values.iter().map(|&v| f32::from(v)).collect());
         }
 
@@ -146,9 +150,12 @@ impl PixelBuffer {
             Self::Bytes(values) => {
                 let mut sum = 0u64;
                 let mut sum_of_squares = 0u64;
-                for value in rows.iter().flat_map(|&row| &values[sample_range(row)]) {
-                    sum += u64::from(*value);
-                    sum_of_squares += u64::from(*value) * u64::from(*value);
+                // 32 bits hold the sums of 2^16 values, and are faster to add.
+                for chunk in rows.iter().flat_map(|&row| values[sample_range(row)].chunks(1 << 16))
+                {
+                    let values = chunk.iter().map(|value| u32::from(*value));
+                    sum += u64::from(values.clone().sum::<u32>());
+                    sum_of_squares += u64::from(values.map(|value| value * value).sum::<u32>());
                 }
                 let mean = sum as f64 / count;
                 (mean, sum_of_squares as f64 / count - mean * mean)
@@ -206,6 +213,12 @@ impl PixelBuffer {
     }
 }
 
+/// Converts a value from 0 to 255, and returns an arbitrary byte for any other. Adding 2^23 moves the
+/// integer into the lowest bits. Unlike `as u8`, this is vectorised.
+fn round_to_byte(value: f32) -> u8 {
+    (value + 8_388_608.0).to_bits() as u8
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -222,6 +235,18 @@ mod tests {
         let mut out = Vec::new();
         buffer.append_normalised(0..4, 0.0, 1.0, &mut out);
         assert_eq!(out, [0.0, 255.0, 0.5, -1.0]);
+    }
+
+    #[test]
+    fn only_integers_from_0_to_255_stay_bytes() {
+        let stored_bytes = |value: f32| {
+            let mut buffer = PixelBuffer::default();
+            buffer.extend(&[value]);
+            assert_eq!(buffer.to_scaled_f32(1.0), [value]);
+            buffer.size_bytes()
+        };
+        assert!((0..=255u8).all(|value| stored_bytes(value.into()) == 1));
+        assert_eq!([-1.0, 256.0, 254.5, 1e-9, 8_388_608.0, 1e30].map(stored_bytes), [4; 6]);
     }
 
     #[test]

@@ -295,6 +295,43 @@ mod tests {
     }
 
     #[test]
+    fn a_long_parquet_table_of_mixed_types_equals_its_csv_also_with_a_missing_cell() {
+        const ROWS: i32 = 10_000;
+        const INCOMPLETE_ROW: i32 = 9_001;
+        let pixel = |row: i32, column: i32| (row * 7 + column * 31) % 251;
+        let pixels = |column: i32| (0..ROWS).map(move |row| pixel(row, column));
+        let complete_rows = || (0..ROWS).filter(|row| *row != INCOMPLETE_ROW);
+
+        let schema = "required int32 label; required int32 p0 (UINT_8); required int64 p1;
+            required double p2; optional int32 p3;";
+        let columns = [
+            required_column::<Int32Type>((0..ROWS).map(|row| row % 3).collect()),
+            required_column::<Int32Type>(pixels(0).collect()),
+            required_column::<Int64Type>(pixels(1).map(i64::from).collect()),
+            required_column::<DoubleType>(pixels(2).map(f64::from).collect()),
+            column_with_levels::<Int32Type>(
+                complete_rows().map(|row| pixel(row, 3)).collect(),
+                (0..ROWS).map(|row| i16::from(row != INCOMPLETE_ROW)).collect(),
+                Vec::new(),
+            ),
+        ];
+        let csv_line = |row: i32| {
+            let cells = [0, 1, 2, 3].map(|column| pixel(row, column).to_string());
+            format!("{},{}\n", row % 3, cells.join(","))
+        };
+        let folder = TestFolder::with_files(&[("a.parquet", &parquet_file(schema, &columns, ""))]);
+        folder.write("a.csv", String::from_iter(complete_rows().map(csv_line)));
+
+        let open = |name: &str| folder.open_image_dataset(name, "train", None).expect("reads");
+        let dataset = open("a.parquet");
+        assert_eq!(dataset.digest(), open("a.csv").digest());
+        assert_eq!(
+            dataset.report().left_out[0].names,
+            ["a.parquet row 9002: column `p3` is empty or not a number"]
+        );
+    }
+
+    #[test]
     fn tables_with_likely_mistakes_are_rejected() {
         let folder = TestFolder::with_files(&[]);
         let decimal_comma_row =

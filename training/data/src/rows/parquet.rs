@@ -5,13 +5,15 @@
 //! starts a new element of the list at depth n. A row's levels therefore encode its shape.
 
 use std::fs::File;
+use std::ops::Range;
 
 use parquet::basic::{ConvertedType, Type};
 use parquet::errors::ParquetError;
 use parquet::file::metadata::KeyValue;
 use parquet::record::Field;
 use parquet::schema::types::SchemaDescriptor;
-use table_reader::{ParquetColumn as ColumnCursor, ParquetFile};
+use rayon::prelude::*;
+use table_reader::{ParquetCells, ParquetColumn as ColumnCursor, ParquetFile, SharedFile};
 
 use crate::error::DataError;
 use crate::files::source::DataSource;
@@ -24,6 +26,10 @@ use crate::rows::{RowBatch, RowCollector};
 
 /// Rows decoded at once. Each may hold a large image.
 const BATCH_ROWS: usize = 256;
+/// A batch of small images has more rows, up to about this many pixel values.
+const BATCH_VALUES: usize = 1 << 20;
+/// Rows that are assembled from the columns at once. Their images fit into the CPU's cache.
+const TILE_ROWS: usize = 32;
 
 /// Receives a row's number, its label and its encoded image.
 pub(crate) type ImageRowSink<'a> =
@@ -103,7 +109,7 @@ pub(crate) fn read(
     findings: &mut ChannelFindings,
 ) -> Result<(), DataError> {
     let file = File::open(source.path).map_err(|e| source.unreadable(e))?;
-    let file = ParquetFile::new(file).map_err(|e| parquet_error(source, &e))?;
+    let file = ParquetFile::new(SharedFile::from(file)).map_err(|e| parquet_error(source, &e))?;
     let table = LabelledTable::new(source, &file)?;
     if file.metadata.file_metadata().num_rows() == 0 {
         findings.record_skipped_file("holds no rows", source.path.display().to_string());
@@ -170,11 +176,11 @@ struct LabelColumn<'a> {
 }
 
 impl LabelColumn<'_> {
-    /// Reads the next batch of labels, with empty strings for missing ones. The batch is empty
+    /// Reads up to `rows` labels, with empty strings for missing ones. The batch is empty
     /// after the last row.
-    fn read(&mut self) -> Result<Vec<String>, ParquetError> {
+    fn read(&mut self, rows: usize) -> Result<Vec<String>, ParquetError> {
         let classes = &self.classes;
-        let cells = self.column.read(BATCH_ROWS, |field| {
+        let cells = self.column.read(rows, |field| {
             let label = field_to_string(field);
             if classes.is_empty() {
                 return label;
@@ -232,7 +238,7 @@ fn read_encoded_images(
 ) -> Result<(), DataError> {
     let mut row_numbers = 1u64..;
     loop {
-        let labels = labels.read().map_err(|e| parquet_error(source, &e))?;
+        let labels = labels.read(BATCH_ROWS).map_err(|e| parquet_error(source, &e))?;
         if labels.is_empty() {
             return Ok(());
         }
@@ -260,40 +266,127 @@ fn read_pixel_rows(
     findings: &mut ChannelFindings,
 ) -> Result<(), DataError> {
     let image_size = pixels.len() * expected_levels.len();
-    let mut row_numbers = 1u64..;
+    let batch_rows = (BATCH_VALUES / image_size).clamp(BATCH_ROWS, 16 * BATCH_ROWS);
+    let mut first_row_number = 1;
     loop {
-        let labels = labels.read().map_err(|e| parquet_error(source, &e))?;
+        let labels = labels.read(batch_rows).map_err(|e| parquet_error(source, &e))?;
         if labels.is_empty() {
             return Ok(());
         }
 
-        let mut row_errors = vec![None; labels.len()];
-        let mut images = vec![0.0; labels.len() * image_size];
-        for (index, (name, column)) in pixels.iter_mut().enumerate() {
-            let cells =
-                column.read(BATCH_ROWS, field_to_f32).map_err(|e| parquet_error(source, &e))?;
-            let mut values = &cells.values[..];
-            let images = images.chunks_exact_mut(image_size).zip(&mut row_errors);
-            let levels_by_row = cells.repetition_levels.chunk_by(|_, next| *next > 0);
-            for ((image, row_error), repetition_levels) in images.zip(levels_by_row) {
-                let (row_values, rest) = values.split_at(repetition_levels.len());
-                values = rest;
-                match find_row_error(row_values, repetition_levels, expected_levels) {
-                    None => image[index * expected_levels.len()..][..expected_levels.len()]
-                        .copy_from_slice(row_values),
+        // Collect every result first, so that the reported error does not depend on the threads.
+        let columns: Vec<_> = pixels
+            .par_iter_mut()
+            .map(|(name, column)| Ok(PixelCells::new(name, column.read_f32(batch_rows)?)))
+            .collect();
+        let columns = columns.into_iter().collect::<Result<_, ParquetError>>();
+        let columns = columns.map_err(|e| parquet_error(source, &e))?;
+
+        let table = PixelTable { columns, expected_levels, labels: &labels, first_row_number };
+        let rows_per_thread = labels.len().div_ceil(rayon::current_num_threads());
+        let batches: Vec<RowBatch> = (0..labels.len())
+            .into_par_iter()
+            .step_by(rows_per_thread)
+            .map(|start| table.assemble_rows(start..labels.len().min(start + rows_per_thread)))
+            .collect();
+        for batch in batches {
+            rows.append(source, "row", batch, findings)?;
+        }
+        first_row_number += labels.len() as u64;
+    }
+}
+
+/// One pixel column's values for a batch of rows.
+struct PixelCells<'a> {
+    name: &'a str,
+    cells: ParquetCells<f32>,
+    /// The index of each row's first value, followed by the number of values. `None` if every row
+    /// is a single finite number.
+    row_starts: Option<Vec<usize>>,
+}
+
+impl<'a> PixelCells<'a> {
+    fn new(name: &'a str, cells: ParquetCells<f32>) -> Self {
+        // Unlike `all`, `fold` is vectorised.
+        let levels = &cells.repetition_levels;
+        let is_flat = levels.iter().fold(true, |is_flat, level| is_flat & (*level == 0));
+        let is_finite = cells.values.iter().fold(true, |is_finite, it| is_finite & it.is_finite());
+
+        let row_starts = (!is_flat || !is_finite).then(|| {
+            let starts = (0..levels.len()).filter(|index| *index == 0 || levels[*index] <= 0);
+            starts.chain([levels.len()]).collect()
+        });
+        Self { name, cells, row_starts }
+    }
+
+    /// Returns a row's values and their repetition levels.
+    fn row(&self, row: usize) -> (&[f32], &[i16]) {
+        let range = match &self.row_starts {
+            Some(starts) => starts.get(row..row + 2).map_or(0..0, |bounds| bounds[0]..bounds[1]),
+            None => row..row + 1,
+        };
+        let values = self.cells.values.get(range.clone()).unwrap_or_default();
+        (values, self.cells.repetition_levels.get(range).unwrap_or_default())
+    }
+}
+
+/// A batch of rows, decoded column by column.
+struct PixelTable<'a> {
+    columns: Vec<PixelCells<'a>>,
+    expected_levels: &'a [i16],
+    labels: &'a [String],
+    first_row_number: u64,
+}
+
+impl PixelTable<'_> {
+    fn assemble_rows(&self, rows: Range<usize>) -> RowBatch {
+        let image_size = self.columns.len() * self.expected_levels.len();
+        let mut images = vec![0.0; TILE_ROWS.min(rows.len()) * image_size];
+        let mut batch = RowBatch::default();
+        for start in rows.clone().step_by(TILE_ROWS) {
+            let tile = start..rows.end.min(start + TILE_ROWS);
+            let row_errors = self.copy_tile(tile.clone(), &mut images);
+
+            for ((row, image), row_error) in
+                tile.zip(images.chunks_exact(image_size)).zip(row_errors)
+            {
+                let row_number = self.first_row_number + row as u64;
+                batch.push(row_number, &self.labels[row], row_error.map_or(Ok(image), Err));
+            }
+        }
+        batch
+    }
+
+    /// Writes the images of some rows to `images`, and returns what is wrong with each row.
+    fn copy_tile(&self, rows: Range<usize>, images: &mut [f32]) -> Vec<Option<String>> {
+        let cell_size = self.expected_levels.len();
+        let image_size = self.columns.len() * cell_size;
+        let mut row_errors = vec![None; rows.len()];
+        for (index, column) in self.columns.iter().enumerate() {
+            // A column with one valid pixel per row needs no further checks.
+            if cell_size == 1
+                && column.row_starts.is_none()
+                && let Some(values) = column.cells.values.get(rows.clone())
+            {
+                for (tile_row, value) in values.iter().enumerate() {
+                    images[tile_row * image_size + index] = *value;
+                }
+                continue;
+            }
+
+            for (tile_row, row) in rows.clone().enumerate() {
+                let (values, repetition_levels) = column.row(row);
+                match find_row_error(values, repetition_levels, self.expected_levels) {
+                    None => images[tile_row * image_size + index * cell_size..][..cell_size]
+                        .copy_from_slice(values),
                     Some(reason) => {
-                        *row_error = Some(format!("column `{}`{reason}", excerpt(name)));
+                        let name = excerpt(column.name);
+                        row_errors[tile_row] = Some(format!("column `{name}`{reason}"));
                     }
                 }
             }
         }
-
-        let mut batch = RowBatch::default();
-        let images = images.chunks_exact(image_size).zip(row_errors).zip(&labels);
-        for (((image, row_error), label), row_number) in images.zip(&mut row_numbers) {
-            batch.push(row_number, label, row_error.map_or(Ok(image), Err));
-        }
-        rows.append(source, "row", batch, findings)?;
+        row_errors
     }
 }
 
@@ -330,7 +423,7 @@ fn first_image_levels(
     }
 
     loop {
-        let row = column.read(1, field_to_f32).map_err(|e| parquet_error(source, &e))?;
+        let row = column.read_f32(1).map_err(|e| parquet_error(source, &e))?;
         match row.values[..] {
             [] => return Err(source.malformed("holds no image")),
             // The list is empty or missing.
