@@ -94,8 +94,10 @@ fn main() -> ExitCode {
             return result.map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS);
         }
         Command::TableReader => {
-            let result =
-                table_reader::service::serve(std::io::stdin().lock(), std::io::stdout().lock());
+            let result = table_reader::service::serve(
+                &mut std::io::stdin().lock(),
+                &mut std::io::stdout().lock(),
+            );
             return result.map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS);
         }
         Command::Rank => return trainer::run_rank(),

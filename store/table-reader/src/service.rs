@@ -77,14 +77,7 @@ struct TableResponse<'a> {
 ///
 /// # Errors
 /// Fails if the other process has exited, or violates the protocol.
-pub fn serve(mut input: impl BufRead, mut output: impl Write) -> io::Result<()> {
-    // Delegate to a non-generic function. Generic code would be compiled in the CLI crate, which is
-    // built without optimisation.
-    serve_requests(&mut input, &mut output)
-}
-
-#[inline(never)]
-fn serve_requests(input: &mut dyn BufRead, output: &mut dyn Write) -> io::Result<()> {
+pub fn serve(input: &mut dyn BufRead, output: &mut dyn Write) -> io::Result<()> {
     let mut line = String::new();
     let mut current_options = Ok(ReadOptions::default());
     let mut previous_layout = None;

@@ -193,7 +193,7 @@ fn the_service_finds_row_starts() {
 
         let mut response = Vec::new();
         let input = format!("{request}\n{{}}\n");
-        table_reader::service::serve(input.as_bytes(), &mut response).expect("served");
+        table_reader::service::serve(&mut input.as_bytes(), &mut response).expect("served");
         serde_json::from_slice(&response).expect("JSON")
     };
 

@@ -1,10 +1,11 @@
 //! Prints metric curves as a table, CSV or JSON.
 
-use std::fmt;
+use std::fmt::{self, Write};
 
 use api::display::escape_csv_cell;
 use history::curves::{Curve, CurvePoint, RunCurves};
-use serde_json::json;
+use serde::{Serialize, Serializer};
+use serde_json::{Value, json};
 
 use crate::output;
 
@@ -101,11 +102,11 @@ impl CsvPrinter {
             let mut lines = String::new();
             for CurvePoint { step, time_ms, value, generation, is_replaced } in points {
                 let step: &dyn fmt::Display = if curve.has_steps { step } else { &"" };
-                // `{:?}` is exact, and short for huge and tiny values. `format!` is faster than
-                // `write!` here: it runs in the optimised standard library, whereas this crate is
-                // compiled without optimisation.
-                lines +=
-                    &format!("{line_prefix}{generation},{step},{time_ms},{value:?},{is_replaced}");
+                // `{:?}` is exact, and short for huge and tiny values. Writing to a string cannot fail.
+                let _ = write!(
+                    lines,
+                    "{line_prefix}{generation},{step},{time_ms},{value:?},{is_replaced}"
+                );
             }
             // Skip the leading newline.
             output::print_line(&lines[1..]);
@@ -120,79 +121,82 @@ impl CsvPrinter {
     }
 }
 
-/// A float whose `Debug` output is JSON: a number, or one of the strings `NaN`, `inf` and `-inf`.
+/// A float that is written as a number, or as one of the strings `NaN`, `inf` and `-inf`.
 struct JsonFloat(f64);
 
-impl fmt::Debug for JsonFloat {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.0.is_finite() { self.0.fmt(f) } else { write!(f, "\"{}\"", self.0) }
+impl Serialize for JsonFloat {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        match self.0.is_finite() {
+            true => serializer.serialize_f64(self.0),
+            false => serializer.collect_str(&self.0),
+        }
+    }
+}
+
+#[derive(Serialize)]
+struct RunJson<'a> {
+    #[serde(flatten)]
+    run: Value,
+    curves: Vec<CurveJson<'a>>,
+}
+
+/// A curve's summary and, on request, its points as columns.
+#[derive(Serialize)]
+struct CurveJson<'a> {
+    metric: &'a str,
+    variant: &'a str,
+    rank: u32,
+    count: u64,
+    not_finite: u64,
+    replaced: u64,
+    min: Option<f64>,
+    max: Option<f64>,
+    last: Option<JsonFloat>,
+    last_step: Option<i64>,
+    last_time_ms: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    steps: Option<Vec<i64>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    times_ms: Option<Vec<u64>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    values: Option<Vec<JsonFloat>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    generations: Option<Vec<u32>>,
+}
+
+impl<'a> CurveJson<'a> {
+    fn new(curve: &'a Curve, include_points: bool) -> Self {
+        let points = || include_points.then(|| curve.points.iter());
+        let (min, max) = curve.extremes.unzip();
+        Self {
+            metric: &curve.metric,
+            variant: &curve.variant,
+            rank: curve.rank,
+            count: curve.count,
+            not_finite: curve.non_finite_count,
+            replaced: curve.replaced_count,
+            min,
+            max,
+            last: curve.last.map(|last| JsonFloat(last.value)),
+            last_step: curve.last.filter(|_| curve.has_steps).map(|last| last.step),
+            last_time_ms: curve.last.map(|last| last.time_ms),
+            steps: points()
+                .filter(|_| curve.has_steps)
+                .map(|it| it.map(|point| point.step).collect()),
+            times_ms: points().map(|it| it.map(|point| point.time_ms).collect()),
+            values: points().map(|it| it.map(|point| JsonFloat(point.value)).collect()),
+            generations: points().map(|it| it.map(|point| point.generation).collect()),
+        }
     }
 }
 
 /// Prints one JSON document for a run.
-///
-/// Numbers and lists of numbers are formatted with `{:?}`, which produces valid JSON for them. This
-/// is faster than serde here, because this crate is compiled without optimisation, unlike the
-/// standard library.
 pub(super) fn print_json(run: &RunCurves, include_points: bool) {
-    let curve = |curve: &Curve| {
-        let Curve {
-            rank,
-            count,
-            non_finite_count: not_finite,
-            replaced_count: replaced,
-            last,
-            extremes,
-            points,
-            ..
-        } = curve;
-        let metric = json!(curve.metric);
-        let variant = json!(curve.variant);
-        let (min, max) = extremes.unzip();
-        let [min, max] = [min, max].map(json_or_null);
-        let step = json_or_null(last.filter(|_| curve.has_steps).map(|last| last.step));
-        let time_ms = json_or_null(last.map(|last| last.time_ms));
-        let last = json_or_null(last.map(|last| JsonFloat(last.value)));
-
-        let mut text = format!(
-            r#"{{"metric":{metric},"variant":{variant},"rank":{rank},"count":{count},"not_finite":{not_finite},"#
-        );
-        text += &format!(
-            r#""replaced":{replaced},"min":{min},"max":{max},"last":{last},"last_step":{step},"last_time_ms":{time_ms}"#
-        );
-
-        if include_points {
-            if curve.has_steps {
-                append_column(&mut text, "steps", points, |point| point.step);
-            }
-            append_column(&mut text, "times_ms", points, |point| point.time_ms);
-            append_column(&mut text, "values", points, |point| JsonFloat(point.value));
-            append_column(&mut text, "generations", points, |point| point.generation);
-        }
-        text + "}"
+    let document = RunJson {
+        run: json!({
+            "name": run.name, "id": run.id, "kind": run.kind, "state": run.state, "note": empty_run_note(run), "gaps": run.gaps,
+        }),
+        curves: run.curves.iter().map(|curve| CurveJson::new(curve, include_points)).collect(),
     };
-
-    let curves = run.curves.iter().map(curve).collect::<Vec<_>>().join(",");
-    let run_fields = json!({
-        "name": run.name, "id": run.id, "kind": run.kind, "state": run.state, "note": empty_run_note(run), "gaps": run.gaps,
-    });
-    let run_fields = run_fields.to_string();
-    // Replace the object's closing brace with the `curves` field.
-    output::print_line(&format!(
-        r#"{},"curves":[{curves}]}}"#,
-        &run_fields[..run_fields.len() - 1]
-    ));
-}
-
-fn json_or_null(number: Option<impl fmt::Debug>) -> String {
-    number.map_or("null".into(), |number| format!("{number:?}"))
-}
-
-fn append_column<T: fmt::Debug>(
-    text: &mut String,
-    name: &str,
-    points: &[CurvePoint],
-    field: fn(&CurvePoint) -> T,
-) {
-    *text += &format!(r#","{name}":{:?}"#, points.iter().map(field).collect::<Vec<_>>());
+    output::print_json(&document);
 }
