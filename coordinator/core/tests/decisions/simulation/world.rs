@@ -199,7 +199,9 @@ impl World {
         self.feed(LeaderInput::Tick);
         waits.iter().for_each(|wait| self.check_wait_is_respected(wait));
 
+        // A record that waits for a claim cannot do its due work yet.
         if self.commits.is_immediate()
+            && self.store.pending_claims.is_empty()
             && !self.harness.is_index_behind
             && self.harness.now >= self.caught_up_at
         {
