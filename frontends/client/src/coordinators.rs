@@ -198,7 +198,7 @@ impl CoordinatorPool {
         let mut untried = (0..count).map(|offset| (first_index + offset) % count).peekable();
         let started_at = Instant::now();
         let deadline = started_at + timeout;
-        let mut next_send_at = started_at;
+        let mut next_send_at = started_at + HEDGE_DELAY;
         let mut give_up_at = deadline;
 
         let mut in_flight = FuturesUnordered::new();
@@ -209,6 +209,12 @@ impl CoordinatorPool {
         let mut backoff = MIN_BACKOFF;
         // The latest failure of each coordinator.
         let mut failures: BTreeMap<usize, Status> = BTreeMap::new();
+
+        // Send the first attempt without a timer. Even one that is due waits for the next millisecond.
+        if let Some(index) = untried.next() {
+            sent_at.insert(index, started_at);
+            in_flight.push(send_to(index));
+        }
 
         loop {
             let retry_at = retry_queue.front().map_or(give_up_at, |(at, _)| *at);
