@@ -133,6 +133,8 @@ def main():
     parser.add_argument("--shard", action="store_true", help="FSDP2 instead of DDP")
     parser.add_argument("--precision", choices=["f32", "bf16"], default="f32", help="bf16 uses autocast")
     parser.add_argument("--tuned", action="store_true", help="use torch.compile and channels_last")
+    parser.add_argument("--bucket-mb", type=int, help="the size of DDP's gradient buckets")
+    parser.add_argument("--bf16-hook", action="store_true", help="DDP sends its gradients in bf16")
     parser.add_argument("--events", action="store_true", help="print a line after each step")
     args = parser.parse_args()
     torch.set_num_threads(args.threads)
@@ -182,7 +184,11 @@ def main():
             fully_shard(layer, mesh=mesh)
         model = fully_shard(net, mesh=mesh)
     else:
-        model = nn.parallel.DistributedDataParallel(net, gradient_as_bucket_view=True) if world > 1 else net
+        model = nn.parallel.DistributedDataParallel(net, gradient_as_bucket_view=True, bucket_cap_mb=args.bucket_mb) if world > 1 else net
+    if args.bf16_hook:
+        from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import bf16_compress_hook
+        # DDP refuses this hook by its name unless the backend is NCCL, although Gloo can sum bf16.
+        model.register_comm_hook(None, lambda state, bucket: bf16_compress_hook(state, bucket))
     optimizer = torch.optim.AdamW(net.parameters(), lr=1e-3, betas=(0.9, 0.99), fused=True)
     times, first = [], 0.0
     for step in range(args.warmup + args.steps):

@@ -10,7 +10,7 @@ import statistics
 import tempfile
 
 import results
-from train import gpt_job, ours, text_file, theirs
+from train import DEFAULT_LANES, PEER_SETTINGS, fastest_setting, gpt_job, ours, text_file, theirs
 
 BATCH = 8
 PLANS = {
@@ -36,19 +36,23 @@ def main():
     folder = tempfile.mkdtemp(prefix="cohort-bench-")
     text = text_file(folder)
     job = gpt_job(folder, text)
-    runs = {name: [] for name in [*args.only, "FSDP2"]}
+    runs = {name: [] for name in args.only}
+    peer_runs = {setting: [] for setting in PEER_SETTINGS}
     for _ in range(args.rounds):
         for name, own in runs.items():
             if name in PLANS:
-                own.append(ours(args.binary, job, 2, 1, BATCH, 2, args.steps, *PLANS[name]))
+                own.append(ours(args.binary, job, 2, 1, BATCH, DEFAULT_LANES, args.steps, *PLANS[name]))
             else:
-                own.append(theirs(args.venv, "gpt", text, 2, 1, BATCH, args.steps, *(["--shard"] if name == "FSDP2" else [])))
-    peer = runs.pop("FSDP2")
+                own.append(theirs(args.venv, "gpt", text, 2, 1, BATCH, args.steps))
+        for setting, own in peer_runs.items():
+            own.append(theirs(args.venv, "gpt", text, 2, 1, BATCH, args.steps, "--shard", *PEER_SETTINGS[setting]))
+    fastest = fastest_setting(peer_runs, "tokens_per_second")
+    peer = peer_runs[fastest]
     speeds = lambda runs: [run["tokens_per_second"] for run in runs]
     megabytes = lambda runs: statistics.median(run["memory_bytes"] for run in runs) / 1e6
     for name, own in runs.items():
-        results.ratio(f"gpt, 2 × 1, {name}", speeds(own), speeds(peer), "tokens/s", peer="FSDP2",
-                      note=f"{megabytes(own):.0f}/{megabytes(peer):.0f} MB")
+        results.ratio(f"gpt, 2 × 1, {name}", speeds(own), speeds(peer), "tokens/s", peer=f"{fastest} FSDP2",
+                      note=f"{megabytes(own):.0f}/{megabytes(peer_runs['eager']):.0f} MB")
     results.finish()
 
 

@@ -1,7 +1,8 @@
 """Cohort beside PyTorch DDP + gloo: the same models, data and steps, alternating, in one run.
 
 Usage: PYTORCH_VENV/bin/python benches/train.py CLUSTER_BINARY PYTORCH_VENV [--rounds N] [--only gpt,smollm2,digits,fashion]
-       [--shapes 1x1,1x2,2x1] [--steps N] [--precision bf16] [--tuned] [--avx2]
+       [--shapes 1x1,1x2,2x1] [--steps N] [--precision bf16] [--avx2]
+Cohort uses its default lanes. PyTorch runs with and without torch.compile, and the faster one counts.
 A shape is ranks × threads. Each row ends with the peak memory and the time to the first step, for Cohort and for PyTorch.
 """
 
@@ -20,7 +21,9 @@ import results
 HERE = os.path.dirname(os.path.abspath(__file__))
 ROOT = os.path.dirname(HERE)
 FASHION = "/usr/share/datasets/fashion-mnist/train-images-idx3-ubyte.gz"
-TARGETS = {"digits, 1 × 2": 2}
+TARGETS = {"digits, 1 × 2": 2, "gpt, 1 × 2": 1.2, "gpt, 2 × 1": 1.2}
+DEFAULT_LANES = 8
+PEER_SETTINGS = {"eager": [], "compiled": ["--tuned"]}
 
 
 def language_job(folder, name, text, settings):
@@ -73,7 +76,6 @@ def text_file(folder):
 
 def ours(binary, job, ranks, threads, batch, lanes, steps, *settings):
     command = [binary, "bench", "train", job, "--json", "--steps", str(steps)]
-    # One lane per rank is one forward pass of the whole batch, as the peer does it.
     for setting in (f"resources.ranks={ranks}", f"resources.threads_per_rank={threads}",
                     f"batch.global={batch * ranks}", f"batch.lanes={lanes}", *settings):
         command += ["--set", setting]
@@ -102,6 +104,10 @@ def theirs(venv, model, data, ranks, threads, batch, steps, *options):
     return json.loads([l for l in done.stdout.splitlines() if l.startswith("{")][-1])
 
 
+def fastest_setting(runs_by_setting, rate):
+    return max(runs_by_setting, key=lambda setting: statistics.median(run[rate] for run in runs_by_setting[setting]))
+
+
 def main():
     parser = argparse.ArgumentParser()
     parser.add_argument("binary")
@@ -111,7 +117,6 @@ def main():
     parser.add_argument("--shapes", default="1x1,1x2,2x1")
     parser.add_argument("--steps", type=int, help="default: depends on the model")
     parser.add_argument("--precision", choices=["f32", "bf16"], default="f32", help="precision of matrix products; PyTorch uses autocast")
-    parser.add_argument("--tuned", action="store_true", help="PyTorch uses torch.compile and channels_last")
     parser.add_argument("--avx2", action="store_true", help="neither side uses AVX-512")
     args = parser.parse_args()
     if args.avx2:
@@ -133,7 +138,7 @@ def compare(args, folder):
     }
     if "smollm2" in args.only:
         cases["smollm2"] = (fine_tuning_job(args.binary, folder, text), text, 4, 3, "tokens_per_second")
-    options = ["--precision", args.precision] + ["--tuned"] * args.tuned
+    options = ["--precision", args.precision]
     for name in args.only.split(","):
         job, data, batch, steps, rate = cases[name]
         steps = args.steps or steps
@@ -142,15 +147,32 @@ def compare(args, folder):
         for ranks, threads in (map(int, shape.split("x")) for shape in args.shapes.split(",")):
             # digits and fashion keep one global batch; language models have as many samples on every rank.
             share = batch if rate == "tokens_per_second" else batch // ranks
-            a, b = [], []
+            def run_ours(lanes):
+                return ours(args.binary, job, ranks, threads, share, lanes, steps, f"resources.precision={args.precision}")
+
+            def run_theirs(setting):
+                return theirs(args.venv, name, data, ranks, threads, share, steps, *options, *PEER_SETTINGS[setting])
+
+            # SmolLM2's batch on one rank has fewer samples than there are default lanes.
+            lanes = min(DEFAULT_LANES, share * ranks)
+            compares_lanes = (name, ranks) == ("digits", 2)
+            a, two_lanes, peer_runs = [], [], {setting: [] for setting in PEER_SETTINGS}
             for _ in range(args.rounds):
-                a.append(ours(args.binary, job, ranks, threads, share, ranks, steps, f"resources.precision={args.precision}"))
-                b.append(theirs(args.venv, name, data, ranks, threads, share, steps, *options))
+                a.append(run_ours(lanes))
+                if compares_lanes:
+                    two_lanes.append(run_ours(2))
+                for setting, runs in peer_runs.items():
+                    runs.append(run_theirs(setting))
+            peer = fastest_setting(peer_runs, rate)
+            # Memory and start time are compared with eager PyTorch, which needs less of both.
+            b = peer_runs["eager"]
             both = lambda key: [statistics.median(run[key] for run in runs) for runs in (a, b)]
             note = "{:.0f}/{:.0f} MB, {:.1f}/{:.1f} s".format(*(size / 1e6 for size in both("memory_bytes")), *both("start_to_first_step"))
-            row = f"{name}, {ranks} × {threads}" + ", compiled" * args.tuned
-            results.ratio(row, [run[rate] for run in a], [run[rate] for run in b], rate.replace("_per_second", "/s"),
-                          peer="PyTorch", target=TARGETS.get(row), note=note)
+            row = f"{name}, {ranks} × {threads}"
+            results.ratio(row, [run[rate] for run in a], [run[rate] for run in peer_runs[peer]], rate.replace("_per_second", "/s"),
+                          peer=f"{peer} PyTorch", target=TARGETS.get(row), note=note)
+            if compares_lanes:
+                results.ratio(f"{row}, 8 lanes", [run[rate] for run in a], [run[rate] for run in two_lanes], "samples/s", peer="2 lanes", target=0.95)
     # It shows whether the processor has instructions for bf16.
     print(f"\nCohort: {a[-1]['fingerprint']}. PyTorch: {' '.join(options)}")
 
