@@ -137,7 +137,7 @@ fn stacked_lanes_and_bf16_gradients_give_the_same_weights() {
     assert_ne!(expected, f32_digest);
     for (ranks, mesh) in [
         ("resources.ranks=1", &[][..]),
-        ("resources.ranks=2", &[]),
+        ("resources.ranks=2", &["parallel.zero=1", "parallel.recompute=full"]),
         ("resources.ranks=3", &[]),
         ("resources.ranks=3", &["parallel.zero=2"]),
         SHARD_GROUPS,

@@ -1,6 +1,9 @@
 // Like `ordered_sum`, for words that each hold two bf16. Every addition is rounded to bf16.
 
-KERNEL ordered_sum_bf16(bf16* rows, i64 stride, i64 width, const unsigned* additions, int count, bf16* own, i64 each, bf16* rest) {
+KERNEL ordered_sum_bf16(float* row_words, i64 stride, i64 width, const unsigned* additions, int count, float* own_words, i64 each, float* rest_words) {
+    bf16* rows = (bf16*)row_words;
+    bf16* own = (bf16*)own_words;
+    bf16* rest = (bf16*)rest_words;
     EACH(i, 2 * width) {
         bf16 sum = rows[i];
         for (int pair = 0; pair < count; pair++) {

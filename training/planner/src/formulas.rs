@@ -221,7 +221,7 @@ impl Workload {
         self.sharded_step(mesh).passes(match (device.is_cpu, self.has_memory_limit) {
             (false, _) => PassMemory::Gpu,
             (true, false) => PassMemory::Unlimited,
-            (true, true) => PassMemory::Limited { limit_bytes: 0, used_bytes: 0 },
+            (true, true) => PassMemory::TIGHT,
         })
     }
 

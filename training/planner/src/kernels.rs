@@ -6,6 +6,7 @@ use std::ops::{Add, Mul};
 
 use algorithms::gpu_targets_per_chunk;
 use api::job::Precision;
+use collective::Protocol;
 use serde::Serialize;
 
 use super::device::DeviceProfile;
@@ -220,7 +221,7 @@ impl GpuCostModel<'_> {
     }
 
     /// Returns the cost of summing a step's gradients: per tensor within a lane (a slice of the
-    /// batch), then per bucket across lanes.
+    /// batch), then per block across lanes.
     pub(super) fn gradient_accumulation_cost(&self) -> KernelCost {
         let sizes = &self.workload.sizes;
         let lanes = self.workload.lanes_per_rank(self.mesh) as f64;
@@ -230,14 +231,23 @@ impl GpuCostModel<'_> {
             if sizes.has_gated_mlp { (6.0, 2.0) } else { (12.0, 4.0) };
         let tensors =
             tensors_per_layer * layers + other_tensors + amount_if(!sizes.has_tied_embeddings, 1.0);
-        let buckets = (F32_BYTES * rank_parameters / BUCKET_BYTES as f64).ceil().min(layers + 2.0);
+        let blocks = layers + 2.0;
+        // Earlier releases summed whole buckets, and their estimates must not change.
+        let (buffers, joined_buffers) = if self.workload.protocol == Protocol::Flat {
+            let buckets = (F32_BYTES * rank_parameters / BUCKET_BYTES as f64).ceil().min(blocks);
+            (buckets, buckets)
+        } else {
+            // A Llama's embedding, and its head if that is tied, have one tensor and need no copy.
+            let single_tensors = 1.0 + amount_if(sizes.has_tied_embeddings, 1.0);
+            (blocks, blocks - amount_if(sizes.has_gated_mlp, single_tensors))
+        };
 
-        let bucket_copies = self.memory_bound_kernel(2.0 * F32_BYTES * rank_parameters / buckets)
-            * amount_if(self.workload.lanes > 1, buckets);
+        let copies = self.memory_bound_kernel(2.0 * F32_BYTES * rank_parameters / joined_buffers)
+            * amount_if(self.workload.lanes > 1, joined_buffers);
         let lane = self.elementwise_add(rank_parameters / tensors)
             * (tensors * (self.workload.microbatches_per_lane - 1) as f64)
-            + bucket_copies;
-        lane * lanes + self.elementwise_add(rank_parameters / buckets) * (buckets * (lanes - 1.0))
+            + copies;
+        lane * lanes + self.elementwise_add(rank_parameters / buffers) * (buffers * (lanes - 1.0))
     }
 
     /// Returns the cost of the gradient norm and of the optimizer, which reads the gradient and

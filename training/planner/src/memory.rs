@@ -15,7 +15,7 @@ use super::formulas::{
     layer_matrix_parameters, layers_per_stage, query_width, total_parameters,
 };
 use super::kernels::GpuCostModel;
-use crate::{BUCKET_BYTES, PipelineLayout};
+use crate::{BUCKET_BYTES, PassPlan, PipelineLayout};
 
 /// Memory that a CPU rank uses apart from the model: code, tokenizer and connections.
 const PROCESS_OVERHEAD_BYTES: f64 = 110.0 * 1024.0 * 1024.0;
@@ -152,7 +152,13 @@ fn stage_memory(
 
     // Sums of earlier lanes wait for their siblings in the reduction tree. A lane's gradient is not
     // sharded until its last microbatch, unless the microbatches pass through each block together.
-    let passes = workload.passes(mesh, device);
+    // A GPU sweeps only if that saves memory, but a job must also fit while it cannot, as in a
+    // rolling upgrade.
+    let passes = if is_cpu {
+        workload.passes(mesh, device)
+    } else {
+        PassPlan::from_rounds(workload.rounds(mesh))
+    };
     let is_blockwise = passes.lanes_per_sweep.is_some();
     let sweep_lanes = passes.lanes_per_sweep.unwrap_or(1);
     let accumulates_lanes = workload.microbatches_per_lane > 1;

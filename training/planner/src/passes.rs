@@ -10,6 +10,9 @@
 use crate::rounds::{ALLOWANCE_BYTES, LaneRounds};
 
 const VALUE_BYTES: f64 = size_of::<f32>() as f64;
+/// Where memory is bounded, activations are assumed to take this multiple of their estimate, which
+/// leaves out dropout's masks and the allocator's overhead.
+const ACTIVATION_MARGIN: f64 = 1.25;
 
 /// How a rank runs the microbatches of a step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -53,6 +56,11 @@ pub enum PassMemory {
     Gpu,
 }
 
+impl PassMemory {
+    /// A limit that leaves no memory to spare.
+    pub const TIGHT: Self = Self::Limited { limit_bytes: 0, used_bytes: 0 };
+}
+
 impl PassPlan {
     /// Runs one microbatch after another.
     pub const SEPARATE: Self = Self { lanes_per_sweep: None, lanes_per_stack: 1 };
@@ -72,8 +80,10 @@ impl PassSizes {
 
         // A power of two is one subtree of the summation tree, so its sum is a single buffer.
         let mut candidates = [self.lanes].into_iter().chain(powers_of_two_up_to(self.lanes));
-        match candidates.find(|&lanes| is_useful(lanes) && self.sweep_bytes(lanes) <= allowance) {
-            Some(lanes) => self.with_stacks(lanes, self.sweep_bytes(lanes), memory),
+        match candidates
+            .find(|&lanes| is_useful(lanes) && self.sweep_bytes(lanes, memory) <= allowance)
+        {
+            Some(lanes) => self.with_stacks(lanes, self.sweep_bytes(lanes, memory), memory),
             None => PassPlan::SEPARATE,
         }
     }
@@ -121,10 +131,12 @@ impl PassSizes {
 
     /// Returns how much more memory sweeps of `lanes` take than separate passes. This is negative
     /// if they take less.
-    fn sweep_bytes(&self, lanes: usize) -> f64 {
+    fn sweep_bytes(&self, lanes: usize, memory: PassMemory) -> f64 {
+        let margin = if memory == PassMemory::Unlimited { 1.0 } else { ACTIVATION_MARGIN };
         let more_microbatches = (lanes * self.microbatches_per_lane - 1) as f64;
         let block_sums = lanes.ilog2() + u32::from(self.microbatches_per_lane > 1);
-        let added = more_microbatches * self.saved + f64::from(block_sums) * self.block_gradient;
+        let added =
+            margin * more_microbatches * self.saved + f64::from(block_sums) * self.block_gradient;
 
         // One whole gradient per level of the summation tree waits for later passes.
         let freed_levels = self.lanes.ilog2() - self.lanes.div_ceil(lanes).ilog2();
@@ -174,8 +186,8 @@ mod tests {
         assert_eq!(sweep_and_stack(sizes(10.0), tight), (Some(4), 4));
         assert_eq!(sweep_and_stack(sizes(10.0), PassMemory::Gpu), (Some(4), 1));
         for memory in [tight, PassMemory::Gpu] {
-            assert_eq!(sizes(30.0).plan(memory).lanes_per_sweep, Some(2));
-            assert_eq!(sizes(42.0).plan(memory), PassPlan::SEPARATE);
+            assert_eq!(sizes(25.0).plan(memory).lanes_per_sweep, Some(2));
+            assert_eq!(sizes(30.0).plan(memory), PassPlan::SEPARATE);
         }
     }
 

@@ -102,7 +102,7 @@ impl ShardedStep {
     }
 
     /// Plans the passes of a rank that has the whole model. Unlike the rounds, they are no part of
-    /// the protocol.
+    /// the protocol, but the private helpers that both use are.
     pub fn passes(&self, memory: PassMemory) -> PassPlan {
         let (layer, embedding) = self.trained_values();
         let is_recomputed = self.recompute != Recompute::None;

@@ -40,6 +40,6 @@ pub use train::TrainOutcome;
 
 // Use mimalloc, because every operation allocates and frees tensors. The system allocator returns
 // large allocations to the kernel, which must then zero the memory again. The allocator is declared
-// in this crate so that its calls are optimised; the binary's crate is built without optimisation.
+// in this crate so that its calls are optimised in a development build, too.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;

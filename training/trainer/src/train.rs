@@ -35,7 +35,7 @@ use api::Rank;
 use api::protocol::control::ControlSocket;
 use api::protocol::events::{Evaluation, SlowestRank, StepMetrics};
 use api::protocol::session::{RankReport, StopCause};
-use collective::{FlightRecorder, ReduceOp};
+use collective::{FlightRecorder, Protocol, ReduceOp};
 use planner::PassPlan;
 
 use crate::checkpoints::{CheckpointMetadata, Checkpointer};
@@ -51,7 +51,7 @@ use crate::train::order::SampleOrder;
 use crate::train::progress_reporter::ProgressReporter;
 use crate::train::sampler::Sampler;
 use crate::train::samples::StepSamples;
-use crate::train::slowest::{find_slowest_rank, mean_wait_for_slowest};
+use crate::train::slowest::find_slowest_rank;
 
 /// How a rank's work ended, without an error, in one *generation* (the lifetime of a process
 /// group).
@@ -89,7 +89,9 @@ pub struct Trainer {
     wait_micros: i64,
     /// The previous step's wait time, averaged over all ranks.
     mean_wait_seconds: Option<f64>,
-    /// The part of that time that was due to the network, if the ranks span hosts.
+    /// Time that this rank waited for ranks on other hosts in the last step, in microseconds.
+    network_wait_micros: i64,
+    /// The shortest such wait of any rank in the previous step, unless it is 0.
     network_wait_seconds: Option<f64>,
     /// The slowest rank in the previous step.
     slowest: Option<SlowestRank>,
@@ -149,6 +151,7 @@ impl Trainer {
             lane_compute_micros: 0,
             wait_micros: 0,
             mean_wait_seconds: None,
+            network_wait_micros: 0,
             network_wait_seconds: None,
             slowest: None,
             losses: MicrobatchLosses::default(),
@@ -333,25 +336,6 @@ impl Trainer {
         Ok(())
     }
 
-    /// Returns the part of the ranks' mean wait that their compute times do not explain, if they
-    /// span hosts. `lane_micros` has each rank's time per lane.
-    fn network_wait(&self, mean_wait_seconds: f64, lane_micros: &[i64]) -> Option<f64> {
-        let host_ids = self.groups.world.lock().host_ids();
-        if host_ids.iter().all(|host| *host == host_ids[0]) {
-            return None;
-        }
-
-        let compute_seconds = |(rank, &micros): (u32, &i64)| {
-            let (data_rank, _) = self.mesh.data_rank_and_stage(rank);
-            // Ranks that shard their gradients all run as many lanes as the first one.
-            let data_rank = if self.mesh.keeps_whole_gradients() { data_rank } else { 0 };
-            let lanes = self.lanes.tree().lanes_of(data_rank, self.mesh.data_size).len();
-            micros as f64 / 1e6 * lanes as f64
-        };
-        let times: Vec<f64> = (0..).zip(lane_micros).map(compute_seconds).collect();
-        Some((mean_wait_seconds - mean_wait_for_slowest(&times)).max(0.0))
-    }
-
     /// Sums all ranks' votes in one small all-reduce: whether any rank wants to stop, whether all
     /// can pause, and whether all shards of the pending checkpoint are written.
     fn agree_on_boundary(
@@ -382,15 +366,23 @@ impl Trainer {
         let time_slots = votes.len()..votes.len() + self.membership.world_size as usize;
         votes.resize(time_slots.end, 0);
         votes[time_slots.start + self.membership.rank.0 as usize] = self.lane_compute_micros;
+        // Unless a rank has an earlier release, each also gets a slot for its wait for the network.
+        let network_start = votes.len();
+        if self.mesh.protocol == Protocol::DeepPipeline {
+            votes.resize(network_start + time_slots.len(), 0);
+            votes[network_start + self.membership.rank.0 as usize] = self.network_wait_micros;
+        }
+        let network_slots = network_start..votes.len();
         // On GPUs, a final slot counts the operations that fell back to the CPU.
         votes.extend(rank_state.device.gpu().map(|_| ops::gpu::fallback_count() as i64));
         self.groups.world.lock().all_reduce(votes.as_mut_slice().into(), ReduceOp::Sum)?;
 
-        if votes.get(time_slots.end).is_some_and(|fallbacks| *fallbacks > 0) && self.is_rank_zero()
+        if votes.get(network_slots.end).is_some_and(|fallbacks| *fallbacks > 0)
+            && self.is_rank_zero()
         {
             warn_of_fallback(step);
         }
-        self.slowest = find_slowest_rank(&votes[time_slots.clone()]);
+        self.slowest = find_slowest_rank(&votes[time_slots]);
         let [
             stop_votes,
             timeout_votes,
@@ -404,7 +396,9 @@ impl Trainer {
         };
         let mean_wait = total_wait_micros as f64 / 1e6 / f64::from(self.membership.world_size);
         self.mean_wait_seconds = Some(mean_wait);
-        self.network_wait_seconds = self.network_wait(mean_wait, &votes[time_slots]);
+        // The slowest rank waits for no other, so the shortest wait is that for the network alone.
+        let shortest_wait = votes[network_slots].iter().min().filter(|micros| **micros > 0);
+        self.network_wait_seconds = shortest_wait.map(|micros| *micros as f64 / 1e6);
         self.checkpoints.commit_if_all_written(&mut *self.groups.world.lock(), written_shards)?;
         if step >= rank_state.last_step {
             return Ok(None);

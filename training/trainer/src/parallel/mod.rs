@@ -1,5 +1,6 @@
 //! Splits a job's work and state across its ranks.
 
+mod blocked;
 mod buckets;
 mod data;
 mod frozen;
@@ -19,6 +20,7 @@ mod tensor;
 mod traffic;
 mod weights;
 
+pub use blocked::blocked_time;
 pub use data::{AssignedLane, CompletedLanes, LanePlan};
 pub use frozen::FrozenState;
 pub use gpu::NcclContext;
@@ -27,7 +29,7 @@ pub use groups::{DataGroups, ProcessGroups};
 pub use layout::{ParamSlice, StateLayout};
 pub use mesh::{Mesh, TiedParams, shard_norm_edges};
 pub use order::{PipelineTask, stage_tasks};
-pub use peers::{Exchange, blocked_time};
+pub use peers::Exchange;
 pub use pieces::FlatSegments;
 pub use planner::{PassKind, PipelineLayout};
 pub use stages::{StageLinks, StageMessageId, StageMessageKind, StagePayload};

@@ -3,9 +3,8 @@
 //! CPU ranks use shared memory or TCP, and GPU ranks use NCCL. Both sum in the same order, unless a
 //! GPU job has opted out of bitwise determinism.
 
-use std::cell::Cell;
 use std::collections::HashSet;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use api::Rank;
 use api::job::GradientPrecision;
@@ -15,6 +14,7 @@ use collective::{
 };
 use ops::{Device, FlatBuffer};
 
+use super::blocked::count_as_blocked;
 use super::gpu::{EnqueuedExchange, NcclConnection, NcclContext};
 
 /// The maximum number of elements per message. This is small enough that two ranks can send each
@@ -27,23 +27,6 @@ const MAX_NETWORK_SUM_LEN: usize = 1 << 24;
 
 /// The buffers that an exchange has filled.
 type ExchangeResult = Result<Vec<FlatBuffer>, CollectiveError>;
-
-thread_local! {
-    static BLOCKED_TIME: Cell<Duration> = const { Cell::new(Duration::ZERO) };
-}
-
-/// Returns the total time for which exchanges between CPUs have blocked this thread.
-pub fn blocked_time() -> Duration {
-    BLOCKED_TIME.get()
-}
-
-/// Runs `wait`, and adds its duration to [`blocked_time`].
-fn count_as_blocked<R>(wait: impl FnOnce() -> R) -> R {
-    let started_at = Instant::now();
-    let result = wait();
-    BLOCKED_TIME.set(blocked_time() + started_at.elapsed());
-    result
-}
 
 /// A collective operation. Unless noted otherwise, it takes one buffer and returns one.
 #[derive(Debug)]
@@ -72,7 +55,10 @@ pub enum Exchange {
 
 /// An exchange in flight.
 pub enum PendingExchange {
-    OnThread(WorkHandle<Vec<FlatBuffer>>),
+    OnThread {
+        work: WorkHandle<Vec<FlatBuffer>>,
+        spans_hosts: bool,
+    },
     OnGpu(EnqueuedExchange),
     /// An exchange of bf16 pairs, and the lengths of its unpacked results.
     Packed(Box<Self>, Vec<usize>),
@@ -86,7 +72,7 @@ impl PendingExchange {
     /// If the group has broken.
     pub fn wait(self) -> Result<(Vec<FlatBuffer>, Duration), CollectiveError> {
         match self {
-            Self::OnThread(work) => count_as_blocked(|| work.wait()),
+            Self::OnThread { work, spans_hosts } => count_as_blocked(spans_hosts, || work.wait()),
             Self::OnGpu(enqueued) => Ok((enqueued.results(), Duration::ZERO)),
             Self::Packed(exchange, lengths) => {
                 let (words, duration) = exchange.wait()?;
@@ -102,6 +88,7 @@ impl PendingExchange {
 pub struct PeerGroup {
     queue: CollectiveQueue,
     ranks: usize,
+    spans_hosts: bool,
     /// Set if several ranks use GPUs. All buffers then go through NCCL, even host ones, so that all
     /// ranks take the same path.
     connection: Option<NcclConnection>,
@@ -120,9 +107,21 @@ impl PeerGroup {
         nccl: Option<&NcclContext>,
     ) -> Result<Self, CollectiveError> {
         let ranks = group.world_size() as usize;
+        let spans_hosts = host_count(&*group) > 1;
         let connection =
             nccl.filter(|_| ranks > 1).map(|nccl| nccl.connect(&mut *group)).transpose()?;
-        Ok(Self { queue: CollectiveQueue::start(group)?, ranks, connection, device: *device })
+        Ok(Self {
+            queue: CollectiveQueue::start(group)?,
+            ranks,
+            spans_hosts,
+            connection,
+            device: *device,
+        })
+    }
+
+    /// Returns whether the ranks are on several hosts.
+    pub fn spans_hosts(&self) -> bool {
+        self.spans_hosts
     }
 
     /// Returns the exchange queue, for submitting small host-side collectives.
@@ -183,10 +182,12 @@ impl PeerGroup {
             Some(connection) => {
                 PendingExchange::OnGpu(connection.enqueue(exchange, inputs, lengths, format)?)
             }
-            None => PendingExchange::OnThread(
-                self.queue
+            None => PendingExchange::OnThread {
+                work: self
+                    .queue
                     .submit(move |group| exchange.run_on_host(group, inputs, &lengths, format)),
-            ),
+                spans_hosts: self.spans_hosts,
+            },
         })
     }
 
@@ -200,7 +201,7 @@ impl PeerGroup {
             Some(connection) => {
                 Ok(connection.enqueue(exchange, inputs, lengths, SumFormat::F32)?.results())
             }
-            None => count_as_blocked(|| {
+            None => count_as_blocked(self.spans_hosts, || {
                 exchange.run_on_host(&mut *self.lock(), inputs, &lengths, SumFormat::F32)
             }),
         }
@@ -230,11 +231,14 @@ fn all_reduce_matches_tree(tree: &LaneTree, ranks: u32) -> bool {
     tree.lanes().is_multiple_of(ranks) && (tree.lanes() / ranks).is_power_of_two()
 }
 
+fn host_count(group: &dyn Communicator) -> usize {
+    group.host_ids().into_iter().collect::<HashSet<u32>>().len()
+}
+
 /// Returns the most elements of one in-place all-reduce.
 fn max_sum_len(group: &dyn Communicator) -> usize {
-    let hosts: HashSet<u32> = group.host_ids().into_iter().collect();
     // Ranks that share a host retain memory for their largest call.
-    let has_one_rank_per_host = hosts.len() == group.world_size() as usize;
+    let has_one_rank_per_host = host_count(group) == group.world_size() as usize;
     if has_one_rank_per_host && group.protocol() == Protocol::DeepPipeline {
         MAX_NETWORK_SUM_LEN
     } else {

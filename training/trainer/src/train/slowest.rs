@@ -1,4 +1,4 @@
-//! Finds the rank that the others wait for, and how long they wait for it.
+//! Finds the rank that the others wait for.
 
 use api::Rank;
 use api::protocol::events::SlowestRank;
@@ -14,22 +14,9 @@ pub fn find_slowest_rank(times: &[i64]) -> Option<SlowestRank> {
     is_comparable.then(|| SlowestRank { rank: Rank(rank), ratio: *time as f64 / median as f64 })
 }
 
-/// Returns how long a rank waits for the slowest one, on average. `times` has each rank's compute
-/// time for the whole step.
-pub fn mean_wait_for_slowest(times: &[f64]) -> f64 {
-    let longest = times.iter().copied().fold(0.0, f64::max);
-    longest - times.iter().sum::<f64>() / times.len().max(1) as f64
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn only_unequal_times_cause_a_wait() {
-        assert_eq!(mean_wait_for_slowest(&[2.0, 2.0]), 0.0);
-        assert_eq!(mean_wait_for_slowest(&[3.0, 3.0, 1.5]), 0.5);
-    }
 
     #[test]
     fn ranks_that_computed_are_compared() {

@@ -116,8 +116,8 @@ impl Trainer {
         let compute_start = DeviceInstant::now(rank_state.device);
         let blocked_before = blocked_time();
         let pending = self.compute_lanes(rank_state, step, step_samples, &mut time.data)?;
-        // ZeRO and tensor parallelism also wait for other ranks between their blocks.
-        let blocked_seconds = (blocked_time() - blocked_before).as_secs_f64();
+        // ZeRO, tensor parallelism and pipelines also wait for other ranks between their blocks.
+        let blocked_seconds = (blocked_time().total - blocked_before.total).as_secs_f64();
         let compute_end = DeviceInstant::now(rank_state.device);
 
         // The device now waits for the last gradients, whose reduction did not overlap with the
@@ -143,6 +143,14 @@ impl Trainer {
         time.communication_mean = self.mean_wait_seconds;
         time.network = self.network_wait_seconds;
         self.wait_micros = (time.communication * 1e6) as i64;
+        let network_seconds = match rank_state.device.gpu() {
+            // In a pipeline, every stage also waits for the others' computation.
+            _ if self.mesh.stages > 1 || !self.groups.world.spans_hosts() => 0.0,
+            Some(_) => time.communication,
+            None => (blocked_time().between_hosts - blocked_before.between_hosts).as_secs_f64(),
+        };
+        self.network_wait_micros = (network_seconds * 1e6) as i64;
+
         // Report the time per lane (fixed group of microbatches), because ranks may have different
         // numbers of lanes.
         let compute_seconds =

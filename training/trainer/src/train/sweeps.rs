@@ -1,6 +1,8 @@
 //! Divides a rank's lanes into *sweeps*, which pass through the model block by block, and each
 //! sweep into *stacks*, which share one tensor. `planner::PassSizes` chooses their sizes.
 
+use std::sync::LazyLock;
+
 use algorithms::{Model, ParamTable};
 use collective::{LaneTree, Protocol, Subtree};
 use planner::{PassMemory, PassPlan, PassSizes};
@@ -8,6 +10,9 @@ use planner::{PassMemory, PassPlan, PassSizes};
 use super::step::peak_memory_bytes;
 use crate::parallel::{AssignedLane, LanePlan, Mesh};
 use crate::recovery::rank_state::RankState;
+
+/// The rank's memory before its first step. After a recovery, its peak would include earlier sweeps.
+static BYTES_BEFORE_TRAINING: LazyLock<u64> = LazyLock::new(peak_memory_bytes);
 
 /// Chooses how this rank runs its microbatches.
 pub(super) fn plan_passes(rank_state: &RankState, mesh: &Mesh, lanes: &LanePlan) -> PassPlan {
@@ -27,7 +32,7 @@ pub(super) fn plan_passes(rank_state: &RankState, mesh: &Mesh, lanes: &LanePlan)
         (Some(_), _) => PassMemory::Gpu,
         (None, None) => PassMemory::Unlimited,
         (None, Some(limit)) => {
-            PassMemory::Limited { limit_bytes: limit.0, used_bytes: peak_memory_bytes() }
+            PassMemory::Limited { limit_bytes: limit.0, used_bytes: *BYTES_BEFORE_TRAINING }
         }
     };
 

@@ -113,6 +113,9 @@ pub(super) fn job_spec(args: &ScriptArgs<'_>) -> JobSpec {
     }
     spec.rules = parse_rules(args);
     spec.queue = parse_queue_options(args);
+    if args.has_flag("bf16") {
+        spec.parallel.gradient_precision = api::job::GradientPrecision::Bf16;
+    }
     if args.has_flag("replace") {
         spec.recovery.stragglers = api::job::StragglerPolicy::Replace;
     }

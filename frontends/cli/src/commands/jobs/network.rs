@@ -9,7 +9,7 @@ const BOTTLENECK_SHARE: f64 = 0.2;
 /// The first steps are slow for other reasons, such as new connections.
 const MIN_STEPS: u64 = 5;
 
-/// Returns the advice for a job whose ranks mostly wait for the network.
+/// Returns the advice for a job that the network slows down.
 pub(super) fn bottleneck_advice(spec: &JobSpec, goodput: &Goodput) -> Option<String> {
     let step_ms = goodput.useful_ms.saturating_add(goodput.communication_ms);
     let share = goodput.network_ms as f64 / step_ms.max(1) as f64;
