@@ -235,10 +235,6 @@ class Browser:
     def load(self, path: str) -> float:
         return self.send(path, None, {"cookie": self.cookie})
 
-    def update(self, path: str) -> float:
-        """Loads a page as `console.js` does in the background."""
-        return self.send(path, None, {"cookie": self.cookie, "x-cohort-live-update": "1"})
-
     def predict(self, endpoint: str) -> float:
         headers = {"authorization": f"Bearer {self.token}", "content-type": "application/json"}
         return self.send(f"/endpoints/{endpoint}/invocations", b"[[1]]", headers)
@@ -347,7 +343,7 @@ def open_consoles(cluster: FleetCluster, count: int) -> Iterator[dict[str, list[
         path = list(PAGE_WORK_GROWTH)[number % len(PAGE_WORK_GROWTH)]
         pause = REFRESH_SECONDS * number / count
         while not stop_event.wait(pause):
-            updates[path].append(elapsed := browser.update(path))
+            updates[path].append(elapsed := browser.load(path))
             # Back off as `console.js` does.
             pause = min(max(REFRESH_SECONDS, 4 * elapsed), 15)
 
@@ -376,7 +372,6 @@ def time_other_calls(cluster: FleetCluster, seconds: float) -> dict[str, float]:
         "a page of the newest jobs": lambda: client.execute_timed("query", **newest_jobs)[0],
         "predict": lambda: browser.predict("e0"),
         "tag a job": change_tag,
-        "open `/runs`": lambda: browser.load("/runs"),
     }
     times = {name: list[float]() for name in calls}
     deadline = time.monotonic() + seconds

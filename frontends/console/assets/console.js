@@ -82,9 +82,7 @@ function why(error) {
     if (!main.hasAttribute("data-live")) return;
     if (!document.hidden && getSelection().isCollapsed) {
       try {
-        // The header lets the server share one rendering among its viewers.
-        const headers = { "x-cohort-live-update": "1" };
-        const page = await fetchPage(location.href, { headers, signal: AbortSignal.timeout(30000) });
+        const page = await fetchPage(location.href, { signal: AbortSignal.timeout(30000) });
         const focused = document.activeElement;
         // Text may have been selected meanwhile.
         if (getSelection().isCollapsed) morph(main, page.getElementById("main"));

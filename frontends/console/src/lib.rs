@@ -40,20 +40,18 @@ mod report;
 mod run;
 mod scatter;
 mod session;
-mod shared_updates;
 mod start;
 
 use std::sync::Arc;
 
+use axum::Router;
 use axum::middleware::from_fn_with_state;
 use axum::routing::{get, post};
-use axum::{Extension, Router};
 
 pub use self::apps::{AppProxy, apps_router};
 pub use self::context::ConsoleOptions;
 pub use self::report::ModelReport;
 pub use self::session::{LINK_MINUTES, forwarding_page, sign_in_path};
-use self::shared_updates::SharedUpdates;
 
 /// Declares the modules of the record kinds (record types, such as `model`) that customize the
 /// default list and page. In `"kind" => function { option: value }`, the optional function fills
@@ -123,7 +121,7 @@ kinds! {
 pub fn router(options: ConsoleOptions) -> Router {
     let options = Arc::new(options);
     Router::new()
-        .route("/", get(overview::show_overview).layer(Extension(SharedUpdates::default())))
+        .route("/", get(overview::show_overview))
         .route("/queue", get(queue::show_queue))
         .route("/catalogue", get(catalogue::list))
         .route("/catalogue/{id}", get(catalogue::show))

@@ -1,15 +1,11 @@
 //! The console's home page: running, queued and failed runs, the workers, and recent cost.
 
-use std::time::Instant;
-
 use api::display::{self, truncate};
 use api::protocol::query::{Condition, Operator, Query, QueryProjection};
 use api::records::{KIND_ENDPOINT, KIND_JOB, Phase, WorkerState, WorkerView};
 use api::spec::command::KIND_COMMAND;
 use api::tracking::{KIND_RUN, RUN_KINDS};
 use api::{format_count, now_ms};
-use axum::Extension;
-use axum::http::HeaderMap;
 use client::WaitReasons;
 use coordinator_core::kinds::endpoint::EndpointRecord;
 use coordinator_core::kinds::run::Run;
@@ -21,7 +17,6 @@ use crate::context::{FormFields, RequestContext};
 use crate::page::{Page, Result};
 use crate::parts::{self, card, format_duration, record_path, stat_tile};
 use crate::runs::HiddenRuns;
-use crate::shared_updates::{Audience, LIVE_UPDATE_HEADER, SharedUpdates};
 use crate::{annotations, records};
 
 /// Limits per group of runs.
@@ -96,29 +91,7 @@ impl RunGroup {
     }
 }
 
-pub(crate) async fn show_overview(
-    Extension(updates): Extension<SharedUpdates>,
-    headers: HeaderMap,
-    context: RequestContext,
-) -> Result<Page> {
-    let rendering = render_overview(&context);
-    let body = if headers.contains_key(LIVE_UPDATE_HEADER) {
-        let permissions = context.authorization.permissions();
-        let audience = Audience::new(permissions, &context.client.caller().project);
-        updates.get_or_render(audience, Instant::now(), rendering).await?
-    } else {
-        rendering.await?
-    };
-
-    let actions = html! { a.button href="/queue" { "Queue" } a.button href="/cost" { "Cost" }
-        @if context.may_create() { a.button.primary href="/new/job" { "New job" } }
-    };
-    Ok(Page { is_live: true, actions, ..Page::new("Overview", body) }
-        .with_section_and_command("/", ["jobs"]))
-}
-
-/// The result is shared among the viewers of one [`Audience`], so it must not depend on the user.
-async fn render_overview(context: &RequestContext) -> Result<Markup> {
+pub(crate) async fn show_overview(context: RequestContext) -> Result<Page> {
     let state_in = |states: Value| Condition::new("state", Operator::In, states);
     let is_recent = || Condition::new("ended", Operator::Greater, now_ms() - DAY_MS);
     let not_discarded = || Condition::new("discarded", Operator::Equal, Value::Null);
@@ -127,23 +100,23 @@ async fn render_overview(context: &RequestContext) -> Result<Markup> {
     let not_discarded_external_run =
         || Condition { kind: Some(KIND_RUN.into()), ..not_discarded() };
 
-    let hidden_runs = HiddenRuns::read(context, &FormFields::default()).await?;
+    let hidden_runs = HiddenRuns::read(&context, &FormFields::default()).await?;
     // The lists normally hide monitor checks and tuning trials. The queued and failed lists do show
     // checks, which need attention. They still hide trials, which their tuning job's row covers.
     let exclude_trials = hidden_runs.exclude_trials();
     let exclude_hidden = hidden_runs.conditions();
     let read_group = |order, limit, filter: Vec<Condition>, extra_conditions: &[Condition]| {
-        RunGroup::read(context, &RUN_KINDS, order, limit, [&filter[..], extra_conditions].concat())
+        RunGroup::read(&context, &RUN_KINDS, order, limit, [&filter[..], extra_conditions].concat())
     };
 
     let is_active = Condition::new("ended", Operator::Equal, Value::Null);
-    let mut tuning_jobs = records::render_tuning_jobs(context, Some(is_active)).await?;
+    let mut tuning_jobs = records::render_tuning_jobs(&context, Some(is_active)).await?;
     if tuning_jobs.0.is_empty() {
-        tuning_jobs = records::render_tuning_jobs(context, Some(is_recent())).await?;
+        tuning_jobs = records::render_tuning_jobs(&context, Some(is_recent())).await?;
     }
 
     let queue = context.client.queue().await?.waiting;
-    let wait_reasons = annotations::wait_reasons(context).await;
+    let wait_reasons = annotations::wait_reasons(&context).await;
     let running_filter =
         || vec![state_in(json!(["starting", "running", "stopping"])), not_discarded_external_run()];
     let failed_filter = || vec![state_in(json!(["failed"])), is_recent(), not_discarded()];
@@ -176,14 +149,14 @@ async fn render_overview(context: &RequestContext) -> Result<Markup> {
             &exclude_hidden
         ),
         RunGroup::read(
-            context,
+            &context,
             &[KIND_JOB, KIND_COMMAND],
             "ended",
             MAX_COUNTED_RUNS,
             vec![is_recent()]
         ),
-        read_endpoints(context, &wait_reasons),
-        read_workers(context),
+        read_endpoints(&context, &wait_reasons),
+        read_workers(&context),
     )?;
 
     let has_no_activity = tuning_jobs.0.is_empty()
@@ -205,7 +178,7 @@ async fn render_overview(context: &RequestContext) -> Result<Markup> {
         ),
     };
 
-    Ok(html! {
+    let body = html! {
         .figures {
             (stat_tile("Running", all_running.format_count(), &format!("and {}", format_count(endpoint_count, "endpoint"))))
             (stat_tile("Waiting", queue.len(), "in the queue"))
@@ -245,7 +218,13 @@ async fn render_overview(context: &RequestContext) -> Result<Markup> {
         (failed_runs.render_card("Failed in the last 24 hours", Some("state = failed")))
         (finished_runs.render_card("Ended", None))
         (card("Workers", render_workers([lost_workers, workers].concat())))
-    })
+    };
+
+    let actions = html! { a.button href="/queue" { "Queue" } a.button href="/cost" { "Cost" }
+        @if context.may_create() { a.button.primary href="/new/job" { "New job" } }
+    };
+    Ok(Page { is_live: true, actions, ..Page::new("Overview", body) }
+        .with_section_and_command("/", ["jobs"]))
 }
 
 /// Returns the endpoint count and the endpoints that need attention. Reading every full record
