@@ -6,6 +6,7 @@ import sys
 import torch
 
 from cohort.algorithms.adam import FusedAdam
+from cohort.algorithms.loop import match_parameter_layouts
 
 SETTINGS = {"lr": 0.01, "weight_decay": 0.1}
 
@@ -33,6 +34,7 @@ def train(*optimizer_classes):
             layers_in_use(torch.randn(5, 37)).square().mean().backward()
             optimizer.step()
 
+        optimizer.param_groups[0]["lr"] /= 2
         file = io.BytesIO()
         torch.save(optimizer.state_dict(), file)
         checkpoint = file.getvalue()
@@ -44,3 +46,24 @@ assert "torch._dynamo" not in sys.modules
 assert weights.equal(train(pytorch_adam, pytorch_adam))
 assert weights.equal(train(pytorch_adam, FusedAdam))
 assert weights.equal(train(FusedAdam, pytorch_adam))
+
+
+def resume_convolution(saved_layout):
+    """Makes one step in `saved_layout`, and another one after resuming with contiguous weights."""
+    torch.manual_seed(0)
+    values, *gradients = torch.randn(3, 4, 4, 3, 3)
+    checkpoint = None
+    for layout, gradient in zip((saved_layout, torch.contiguous_format), gradients, strict=True):
+        values = values.detach().clone(memory_format=layout).requires_grad_()
+        optimizer = pytorch_adam([values], **SETTINGS)
+        if checkpoint:
+            optimizer.load_state_dict(checkpoint)
+            match_parameter_layouts(optimizer)
+
+        values.grad = gradient.clone(memory_format=layout)
+        optimizer.step()
+        checkpoint = optimizer.state_dict()
+    return values
+
+
+assert resume_convolution(torch.channels_last).allclose(resume_convolution(torch.contiguous_format))

@@ -30,5 +30,6 @@ def pause_garbage_collection() -> None:
 
     `loop.main` resumes the collection. Does nothing unless `python -m` is looking for its module.
     """
+    # Python sets this argument only while it imports the packages of `python -m`.
     if sys.argv[:1] == ["-m"]:
         gc.disable()

@@ -20,6 +20,8 @@ class FusedAdam:
     def __init__(self, parameters: Iterable[torch.Tensor], lr: float, weight_decay: float) -> None:
         self.parameters = list(parameters)
         self.settings = {"lr": lr, "weight_decay": weight_decay, "eps": EPSILON}
+        # Callers change the learning rate here, as they do for PyTorch's optimizers.
+        self.param_groups = [self.settings]
         # Keyed by the parameter's index. A parameter has no state until it gets a gradient.
         self.state: dict[int, dict[str, torch.Tensor]] = {}
 
@@ -67,7 +69,8 @@ class FusedAdam:
         return {"state": self.state, "param_groups": [group]}
 
     def load_state_dict(self, checkpoint: dict[str, Any]) -> None:
-        """Restores the state. The settings stay, because a job only resumes with unchanged ones."""
+        """Restores the state and the learning rate, which is the only setting that changes during a job."""
+        self.settings["lr"] = checkpoint["param_groups"][0]["lr"]
         self.state = {}
         for index, saved_state in checkpoint["state"].items():
             for name, tensor in self.create_state(index).items():

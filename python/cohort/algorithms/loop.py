@@ -67,6 +67,14 @@ def build_optimizer(job: Job, optimizer_name: str, network: torch.nn.Module) -> 
     return optimizer_class(network.parameters(), **options | extra_options)
 
 
+def match_parameter_layouts(optimizer: torch.optim.Optimizer) -> None:
+    """Gives each restored moment its parameter's memory layout, which fused optimizers assume without checking."""
+    for parameter, state in optimizer.state.items():
+        for name, value in state.items():
+            if torch.is_tensor(value) and value.dim() == 4:
+                state[name] = torch.empty_like(parameter, dtype=value.dtype).copy_(value)
+
+
 class Checkpoint:
     def __init__(
         self, job: Job, network: torch.nn.Module, optimizer: torch.optim.Optimizer
@@ -91,6 +99,8 @@ class Checkpoint:
         elif checkpoint[0]:
             for name, component in self.parts.items():
                 component.load_state_dict(checkpoint[0][name])
+                if isinstance(component, torch.optim.Optimizer):
+                    match_parameter_layouts(component)
             state.update(checkpoint[0]["state"])
             self.job.log(f"continuing from the checkpoint of step {state['step']}")
 
@@ -228,8 +238,8 @@ def exit_without_teardown() -> NoReturn:
 
 def main(package: str | None, train: Callable[[Job], None], is_parallel: bool = False) -> None:
     """Sets up the job, calls `train` and exits. `is_parallel` says whether the algorithm supports multiple instances."""
-    # The imported objects live until the exit, so the collector need not visit them. At the exit it must, or
-    # Triton reports them as leaks.
+    # The imported objects live until the exit, so the collector need not visit them. They are unfrozen at the
+    # exit, or Triton would report them as leaks.
     gc.freeze()
     atexit.register(gc.unfreeze)
     gc.enable()

@@ -23,6 +23,7 @@ use std::io;
 use std::os::unix::process::ExitStatusExt;
 use std::path::PathBuf;
 use std::process::ExitStatus;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
@@ -225,6 +226,9 @@ impl Task {
         if let Some((link, final_checkpoint)) = link.zip(final_checkpoint) {
             link.report(RankReport::Checkpoint(final_checkpoint));
         }
+        // The leader may fill the slot as soon as it hears of the exit, before the agent has
+        // removed this task.
+        live_state.is_exit_reported.store(true, Ordering::Relaxed);
         context.ledger.record_exit(&id, cause);
         id
     }

@@ -283,11 +283,10 @@ fn read_pixel_rows(
         let columns = columns.map_err(|e| parquet_error(source, &e))?;
 
         let table = PixelTable { columns, expected_levels, labels: &labels, first_row_number };
-        let rows_per_thread = labels.len().div_ceil(rayon::current_num_threads());
         let batches: Vec<RowBatch> = (0..labels.len())
             .into_par_iter()
-            .step_by(rows_per_thread)
-            .map(|start| table.assemble_rows(start..labels.len().min(start + rows_per_thread)))
+            .step_by(BATCH_ROWS)
+            .map(|start| table.assemble_rows(start..labels.len().min(start + BATCH_ROWS)))
             .collect();
         for batch in batches {
             rows.append(source, "row", batch, findings)?;
