@@ -585,6 +585,16 @@ impl PeerLink {
         (self.outgoing_stripes.is_some() && *is_write_pending)
             || socket.has_unwritten_output()
             || (stream == 0 && !self.control_outbox.is_empty())
+            // A TLS read also flushes output, but only a write marks the frame as sent.
+            || (stream == 0 && self.is_frame_written())
+    }
+
+    /// Returns whether the sockets have taken all bytes of the frame that is being sent.
+    fn is_frame_written(&self) -> bool {
+        let Some(stripes) = self.outgoing_stripes else { return false };
+        self.streams.iter().take(stripes.stream_count()).all(|stream| {
+            stream.bytes_written == stream.bytes_to_write && !stream.socket.has_unwritten_output()
+        })
     }
 
     /// Writes what the kernel accepts now: first control frames, then the data frame.
@@ -598,16 +608,13 @@ impl PeerLink {
         }
 
         let Some(stripes) = self.outgoing_stripes else { return Ok(()) };
-        let mut is_complete = true;
         for (stream_index, stream) in
             self.streams.iter_mut().enumerate().take(stripes.stream_count())
         {
             stream.write(stream_index, stripes, peer, payload)?;
-            is_complete &= stream.bytes_written == stream.bytes_to_write
-                && !stream.socket.has_unwritten_output();
         }
 
-        if is_complete {
+        if self.is_frame_written() {
             self.outgoing_stripes = None;
             self.frames_sent += 1;
         }

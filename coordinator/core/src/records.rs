@@ -21,6 +21,7 @@ use bincode::{Decode, Encode};
 use serde::Deserialize;
 
 use self::group_titles::GroupTitles;
+pub(crate) use self::group_titles::KIND_MODEL_GROUP;
 pub use self::head::{
     ARCHIVE_HEAD_ID, Archive, ArchiveHead, ArchiveSegment, ArchiveUpdate, KIND_ARCHIVE, StoreMove,
 };

@@ -7,9 +7,13 @@
 
 use burn::tensor::{Int, Tensor};
 
-use crate::engine::CPU_TARGETS_PER_CHUNK;
 use data::BlockInput;
 use ops::{FlatBuffer, Mode, Sequences, Stack, TensorGroup};
+
+/// The number of targets whose logits are in memory at once on the CPU. Smaller chunks would be
+/// slow, because each chunk accumulates a full head gradient. Changing this value changes the
+/// floating-point results.
+pub const CPU_TARGETS_PER_CHUNK: usize = 512;
 
 /// The initial values of a parameter, as a pure function of (seed, parameter name).
 #[derive(Clone, Copy, Debug, PartialEq)]

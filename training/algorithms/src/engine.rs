@@ -15,18 +15,13 @@ use std::ops::Range;
 use api_job::job::Recompute;
 use burn::tensor::Tensor;
 
-use crate::block::{Block, ForwardContext, Model, ParamSpec};
+use crate::block::{Block, CPU_TARGETS_PER_CHUNK, ForwardContext, Model, ParamSpec};
 use crate::parameters::ParamTable;
 use crate::sums::PendingLossSums;
 use data::{BlockInput, Microbatch, SequencePacking};
 use ops::{
     DeferredGradient, FlatBuffer, MatrixGuard, create_placeholder, gather_rows, with_gradient,
 };
-
-/// The number of targets whose logits are in memory at once on the CPU. Smaller chunks would be
-/// slow, because each chunk accumulates a full head gradient. Changing this value changes the
-/// floating-point results.
-pub const CPU_TARGETS_PER_CHUNK: usize = 512;
 
 /// Returns the chunk size on a GPU for a rank with `classes` classes. The logits take up to 2 GiB.
 pub fn gpu_targets_per_chunk(classes: usize) -> usize {

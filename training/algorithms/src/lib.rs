@@ -38,15 +38,17 @@ mod weights;
 
 pub use algorithm::{Algorithm, ExternalNetwork, NetworkProblem, Predictor, TrainingTask};
 pub use base::{BASE_CHANNEL, BaseModel};
-pub use block::{Block, ForwardContext, Init, Loss, Model, ParamSpec, Sharding};
+pub use block::{
+    Block, CPU_TARGETS_PER_CHUNK, ForwardContext, Init, Loss, Model, ParamSpec, Sharding,
+};
 pub use data::{
     Conversation, Message, MessagesError, Tool, ToolCall, ToolsError, is_blank, json_error_message,
     read_messages, read_tools,
 };
 pub use descriptor::ModelDescriptor;
 pub use engine::{
-    Activations, BackwardSeed, BlockHost, CPU_TARGETS_PER_CHUNK, DeferredGradients, PassAbandoned,
-    RetentionPolicy, free_abandoned_passes, gpu_targets_per_chunk,
+    Activations, BackwardSeed, BlockHost, DeferredGradients, PassAbandoned, RetentionPolicy,
+    free_abandoned_passes, gpu_targets_per_chunk,
 };
 pub use error::AlgorithmError;
 pub use export::{ExportOptions, ExportedFile, ExportedModel, FolderExport, check_onnx_size};

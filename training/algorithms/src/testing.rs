@@ -10,10 +10,9 @@ use safetensors::Dtype;
 use safetensors::tensor::TensorView;
 
 use crate::algorithm::Algorithm;
-use crate::block::{ForwardContext, Model};
+use crate::block::{CPU_TARGETS_PER_CHUNK, ForwardContext, Model};
 use crate::engine::{
-    Activations, BackwardSeed, BlockHost, CPU_TARGETS_PER_CHUNK, DeferredGradients, PassAbandoned,
-    RetentionPolicy,
+    Activations, BackwardSeed, BlockHost, DeferredGradients, PassAbandoned, RetentionPolicy,
 };
 use crate::export::{ExportOptions, ExportedModel};
 use crate::parameters::{ParamEntry, ParamTable};

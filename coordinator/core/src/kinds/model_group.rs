@@ -66,7 +66,7 @@ impl ModelGroupStatus {
 }
 
 impl Kind for ModelGroup {
-    const NAME: &'static str = "model-group";
+    const NAME: &'static str = crate::records::KIND_MODEL_GROUP;
     const COLUMNS: &'static [&'static str] = &["title", "updated", "requires-approval", "aliases."];
     const EMPTY_LIST_HELP: [&'static str; 2] = [
         "A model group holds the versions of a model, with their approvals and aliases.",

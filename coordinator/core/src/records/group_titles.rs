@@ -7,9 +7,10 @@ use serde::Deserialize;
 
 use super::shared_map::SharedMap;
 use super::{Records, VersionedRecord};
-use crate::kinds::Kind;
-use crate::kinds::model_group::ModelGroup;
 use crate::transaction::RecordKey;
+
+/// The name of the kind whose records are indexed.
+pub(crate) const KIND_MODEL_GROUP: &str = "model-group";
 
 /// Maps each group's [`title_prefix`] and id to that id.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -32,7 +33,7 @@ fn title_prefix(title: &str) -> String {
 
 /// Returns `None` for a tombstone, and for a record of another kind.
 fn index_key(key: &RecordKey, record: &VersionedRecord) -> Option<String> {
-    if key.kind != ModelGroup::NAME {
+    if key.kind != KIND_MODEL_GROUP {
         return None;
     }
     let group: TitledRecord = serde_json::from_slice(&record.json).ok()?;
@@ -61,7 +62,7 @@ impl Records {
     pub(crate) fn find_model_group_by_title(&self, title: &str) -> Option<&str> {
         let prefix = title_prefix(title);
         let mut ids = self.group_titles.0.values_with_prefix(&prefix).map(String::as_str);
-        ids.find(|id| self.get_live(ModelGroup::NAME, id).is_some())
+        ids.find(|id| self.get_live(KIND_MODEL_GROUP, id).is_some())
     }
 }
 
@@ -74,7 +75,7 @@ mod tests {
 
     #[test]
     fn the_index_follows_renames_deletions_and_snapshots() {
-        let key = |id: &str| RecordKey::new(ModelGroup::NAME, id);
+        let key = |id: &str| RecordKey::new(KIND_MODEL_GROUP, id);
         let put = |id: &str, title: &str| {
             let json = json!({ "spec": { "title": title } }).to_string().into_bytes();
             RecordWrite::Put { key: key(id), json }
