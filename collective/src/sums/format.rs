@@ -7,7 +7,8 @@ use crate::call::ReduceOp;
 use crate::sums::combine::ReductionPlan;
 use crate::sums::element::Element;
 
-/// What each word of a sum holds. Exchanges move words, so only their additions depend on this.
+/// The number format of the 32-bit words in a summed buffer. Only additions depend on it, because
+/// transfers copy the words unchanged.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum SumFormat {
     /// One 32-bit float.

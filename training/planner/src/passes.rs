@@ -34,9 +34,9 @@ pub struct PassSizes {
     pub gradient: f64,
     /// The gradient of the largest block.
     pub block_gradient: f64,
-    /// What a microbatch holds between its forward pass and the end of its backward pass.
+    /// The activations and tied gradients that a microbatch keeps until its backward pass ends.
     pub saved: f64,
-    /// What a microbatch needs in addition while one block runs.
+    /// The temporary tensors of a microbatch while one block runs.
     pub workspace: f64,
 }
 
@@ -49,7 +49,7 @@ pub enum PassMemory {
     Limited {
         /// The job's `resources.memory`.
         limit_bytes: u64,
-        /// What the rank holds before its first step.
+        /// The rank's memory use before its first step.
         used_bytes: u64,
     },
     /// A GPU's memory.

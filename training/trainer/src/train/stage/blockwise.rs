@@ -72,8 +72,8 @@ impl BlockPass {
 pub(in crate::train) struct PassGroup {
     separate: Vec<BlockPass>,
     stacked: Option<BlockPass>,
-    /// What the previous block has produced for each of its passes: the outputs on the way forward,
-    /// and the gradients of its inputs on the way back.
+    /// One tensor for each pass of the previous block: its output in the forward direction, and its
+    /// input's gradient in the backward direction.
     boundary: Vec<Tensor<2>>,
 }
 

@@ -17,7 +17,7 @@ pub enum ClaimOwner {
     OtherCluster,
 }
 
-/// What a store with several clusters has recorded about them.
+/// The ownership records of a store that several clusters share.
 pub struct SharedStore {
     is_first_cluster: bool,
     claims: BTreeMap<Name, ClaimOwner>,
