@@ -4,9 +4,7 @@ use std::sync::Arc;
 
 use api::caller::Role;
 use coordinator_core::kinds::Kind;
-use coordinator_core::kinds::feature_group::{
-    FeatureGroup, FeatureGroupRecord, FeatureStoreRequest, name_from_title,
-};
+use coordinator_core::kinds::feature_group::{FeatureGroup, FeatureGroupRecord, name_from_title};
 use coordinator_core::permissions::AccessRequest;
 
 use crate::authorized_request::AuthorizedRequest;
@@ -20,25 +18,24 @@ pub struct FeatureRead {
 }
 
 impl AuthorizedRequest {
-    /// Executes a [`FeatureStoreRequest::Read`] in this process, with the checks that the leader
-    /// applies to a client's call.
+    /// Reads features in this process, with the checks that the leader applies to a client's call.
     ///
     /// Returns `None` unless this coordinator leads and the read succeeds. The frontend must then
     /// call the leader, which reports the error and writes any rejection to the audit log.
     pub async fn read_features_as_leader(
         &self,
         title: &str,
-        request: FeatureStoreRequest,
+        ids: &[String],
+        feature_names: &[String],
     ) -> Option<FeatureRead> {
         // A deposed leader may not know that a key was revoked, so a majority must confirm this one.
         let source = self.gate.source();
-        let is_read = matches!(request, FeatureStoreRequest::Read { .. });
-        if !(is_read && source.is_leader() && source.catch_up().await) {
+        if !(source.is_leader() && source.catch_up().await) {
             return None;
         }
 
-        let id = self.find_readable_feature_group(title)?;
-        source.execute_feature_request(id, request).await
+        let group_id = self.find_readable_feature_group(title)?;
+        source.read_features(group_id, ids.into(), feature_names.into()).await
     }
 
     /// Returns the id of the caller's group with this title, if the caller may now read its values.
@@ -60,77 +57,28 @@ impl AuthorizedRequest {
 
 #[cfg(test)]
 mod tests {
-    use std::future::ready;
-    use std::pin::Pin;
-    use std::sync::atomic::{AtomicBool, Ordering};
+    use std::sync::atomic::Ordering;
 
     use api::Secret;
     use api::audit::AuditSink;
     use api::caller::Caller;
-    use coordinator_core::{RecordKey, RecordWrite, Records, Transaction};
     use store::SigningKeys;
 
     use super::*;
-    use crate::{AccessGate, RecordSource};
-
-    /// A coordinator that has the feature group `users`.
-    struct MockCoordinator {
-        seems_to_lead: bool,
-        can_catch_up: bool,
-        has_read: Arc<AtomicBool>,
-    }
-
-    impl RecordSource for MockCoordinator {
-        fn records(&self) -> Arc<Records> {
-            let key = RecordKey::new(FeatureGroup::NAME, "users");
-            let writes = vec![RecordWrite::Put { key, json: b"{}".to_vec() }];
-            let mut records = Records::default();
-            records.apply(1, &Transaction { writes, ..Transaction::default() });
-            Arc::new(records)
-        }
-
-        fn applied_index(&self) -> u64 {
-            1
-        }
-
-        fn has_caught_up(&self) -> bool {
-            true
-        }
-
-        fn is_leader(&self) -> bool {
-            self.seems_to_lead
-        }
-
-        fn is_cut_off(&self) -> bool {
-            false
-        }
-
-        fn catch_up(&self) -> Pin<Box<dyn Future<Output = bool> + Send>> {
-            Box::pin(ready(self.can_catch_up))
-        }
-
-        fn execute_feature_request(
-            &self,
-            _: String,
-            _: FeatureStoreRequest,
-        ) -> Pin<Box<dyn Future<Output = Option<FeatureRead>> + Send + '_>> {
-            self.has_read.store(true, Ordering::Relaxed);
-            Box::pin(ready(None))
-        }
-    }
+    use crate::AccessGate;
+    use crate::mock::MockCoordinator;
 
     #[tokio::test]
     async fn only_a_confirmed_leader_reads_without_a_call() {
         let reads_locally = async |seems_to_lead: bool, can_catch_up: bool| {
-            let has_read = Arc::<AtomicBool>::default();
-            let source =
-                MockCoordinator { seems_to_lead, can_catch_up, has_read: has_read.clone() };
+            let source = MockCoordinator { seems_to_lead, can_catch_up, ..Default::default() };
+            let has_read = Arc::clone(&source.has_read);
             let keys = SigningKeys::from_token(Secret::new("token"));
             let gate = AccessGate::new(keys, AuditSink::default(), source);
             let request = gate.admit(Caller::with_cluster_token(""), "read").await;
 
-            let read = FeatureStoreRequest::Read { ids: vec!["1".into()], features: Vec::new() };
-            request.expect("admitted").read_features_as_leader("users", read).await;
+            let ids = ["1".to_owned()];
+            request.expect("admitted").read_features_as_leader("users", &ids, &[]).await;
             has_read.load(Ordering::Relaxed)
         };
 

@@ -12,7 +12,6 @@ use api::caller::{AuthMethod, Caller, Frontend};
 use api::lock;
 use axum::extract::ConnectInfo;
 use axum::http::{Extensions, StatusCode};
-use coordinator_core::kinds::feature_group::FeatureStoreRequest;
 use coordinator_core::kinds::team::{self, ApiKey};
 use coordinator_core::permissions::{Permissions, project_of, project_of_uri, project_of_workload};
 use coordinator_core::{Millis, Records, full_name};
@@ -53,12 +52,13 @@ pub trait RecordSource: Send + Sync {
     /// Waits until the records include everything that the leader has committed so far. Returns
     /// `false` if there is no leader, or if this coordinator turns out to have lost its leadership.
     fn catch_up(&self) -> Pin<Box<dyn Future<Output = bool> + Send>>;
-    /// Executes a request for the feature group with this id, without checking permissions. Returns
-    /// `None` if this coordinator does not lead, or if the request fails.
-    fn execute_feature_request(
+    /// Reads from the feature group with this id, without checking permissions. Returns `None` if
+    /// this coordinator does not lead, or if the read fails.
+    fn read_features(
         &self,
         group_id: String,
-        request: FeatureStoreRequest,
+        ids: Vec<String>,
+        feature_names: Vec<String>,
     ) -> Pin<Box<dyn Future<Output = Option<FeatureRead>> + Send + '_>>;
 }
 
@@ -421,57 +421,13 @@ async fn retry_if_stale<T>(
 
 #[cfg(test)]
 mod tests {
-    use std::future::ready;
-
     use super::*;
-
-    /// A follower whose records are stale until it catches up with the leader.
-    struct MockFollower {
-        seems_to_lead: bool,
-        can_catch_up: bool,
-        is_current: AtomicBool,
-    }
-
-    impl RecordSource for MockFollower {
-        fn records(&self) -> Arc<Records> {
-            Arc::default()
-        }
-
-        fn applied_index(&self) -> u64 {
-            0
-        }
-
-        fn has_caught_up(&self) -> bool {
-            true
-        }
-
-        fn is_leader(&self) -> bool {
-            self.seems_to_lead
-        }
-
-        fn is_cut_off(&self) -> bool {
-            false
-        }
-
-        fn catch_up(&self) -> Pin<Box<dyn Future<Output = bool> + Send>> {
-            self.is_current.store(self.can_catch_up, Ordering::Relaxed);
-            Box::pin(ready(self.can_catch_up))
-        }
-
-        fn execute_feature_request(
-            &self,
-            _: String,
-            _: FeatureStoreRequest,
-        ) -> Pin<Box<dyn Future<Output = Option<FeatureRead>> + Send + '_>> {
-            Box::pin(ready(None))
-        }
-    }
+    use crate::mock::MockCoordinator;
 
     #[tokio::test]
     async fn access_is_denied_only_with_up_to_date_records() {
         let status = async |seems_to_lead: bool, can_catch_up: bool, exists: bool| {
-            let follower =
-                MockFollower { seems_to_lead, can_catch_up, is_current: AtomicBool::new(false) };
+            let follower = MockCoordinator { seems_to_lead, can_catch_up, ..Default::default() };
             let decide = || match exists && follower.is_current.load(Ordering::Relaxed) {
                 true => Ok(()),
                 false => Err(AccessError::forbidden("no run")),

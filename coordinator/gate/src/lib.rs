@@ -10,6 +10,8 @@ mod authorized_request;
 mod error;
 mod feature_reads;
 mod gate;
+#[cfg(test)]
+mod mock;
 mod rate_limiter;
 
 pub use self::authorized_request::AuthorizedRequest;

@@ -77,13 +77,15 @@ impl RecordSource for RaftRecordSource {
         Box::pin(async move { caught_up.await.is_some() })
     }
 
-    fn execute_feature_request(
+    fn read_features(
         &self,
         group_id: String,
-        request: FeatureStoreRequest,
+        ids: Vec<String>,
+        feature_names: Vec<String>,
     ) -> Pin<Box<dyn Future<Output = Option<FeatureRead>> + Send + '_>> {
         Box::pin(async move {
             let groups = self.features.local_groups()?;
+            let request = FeatureStoreRequest::Read { ids, features: feature_names };
             let (group, json) = groups.handle_request_with_group(&group_id, request).await.ok()?;
             Some(FeatureRead { group, json })
         })

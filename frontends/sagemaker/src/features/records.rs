@@ -198,17 +198,17 @@ async fn read_records(
     ids: &[String],
     feature_names: &[String],
 ) -> Result<FeatureRead> {
-    let request = || FeatureStoreRequest::Read { ids: ids.into(), features: feature_names.into() };
     if let Some(authorization) = &api.authorization
         && let Some(read) =
-            authorization.read_features_as_leader(name_from_arn(group), request()).await
+            authorization.read_features_as_leader(name_from_arn(group), ids, feature_names).await
     {
         return Ok(read);
     }
 
     let call_leader = || async {
         let group = find(api, group).await?;
-        let json = api.client.execute_features_raw(display_title(&group), &request()).await?;
+        let request = FeatureStoreRequest::Read { ids: ids.into(), features: feature_names.into() };
+        let json = api.client.execute_features_raw(display_title(&group), &request).await?;
         Ok(FeatureRead { group: group.into(), json })
     };
     on_heap(call_leader).await
