@@ -26,7 +26,7 @@ pub async fn resume_from_store(
     client: &ClusterClient,
     args: &ResumeArgs,
 ) -> Result<Option<LaunchedRun>> {
-    if has_record(client, &args.name).await {
+    if has_record(client, &args.name).await? {
         if !args.secret.is_empty() || args.ranks.is_some() {
             let message = format!(
                 "--secret and --ranks are for runs of other clusters, and `{}` belongs to this cluster",
@@ -77,15 +77,18 @@ pub async fn resume_from_store(
     adopt_run(client, &run, spec).await.map(Some)
 }
 
-/// Returns `false` only if the leader reports "not found". Any other error surfaces when the record
-/// is resumed.
-async fn has_record(client: &ClusterClient, name: &str) -> bool {
+/// Returns `false` only if the leader reports "not found". A rejection, such as an ambiguous name,
+/// surfaces when the record is resumed.
+async fn has_record(client: &ClusterClient, name: &str) -> Result<bool> {
     for kind in [KIND_JOB, KIND_COMMAND] {
-        if !matches!(client.workload(kind, name).await, Err(ClientError::NotFound(_))) {
-            return true;
+        match client.workload(kind, name).await {
+            Err(ClientError::NotFound(_)) => {}
+            // A later request may succeed, and would then deny that a stored run exists.
+            Err(error) if error.exit_class() == ExitClass::Unavailable => return Err(error.into()),
+            _ => return Ok(true),
         }
     }
-    false
+    Ok(false)
 }
 
 async fn find_stored_run(client: &ClusterClient, name_or_id: &str) -> Result<Option<StoredRun>> {
