@@ -117,6 +117,13 @@ pub fn write_cell(field: &Field, zone: Option<&TimeZone>, output: &mut String) {
     }
 }
 
+/// Converts a field to f32, or to NaN if it is not a number. Goes through f64, as the text formats
+/// do, so that all formats give the same value.
+#[inline]
+pub fn field_to_f32(field: Field) -> f32 {
+    field_to_f64(field) as f32
+}
+
 /// Converts a value to a number, or NaN if it is not one.
 #[inline]
 pub fn field_to_f64(field: Field) -> f64 {

@@ -18,7 +18,7 @@ use parquet::file::reader::ChunkReader;
 use parquet::record::Field;
 use parquet::schema::types::{ColumnDescPtr, ColumnDescriptor, Type};
 
-use crate::parquet::field_to_f64;
+use crate::parquet::field_to_f32;
 use crate::parquet_bytes::{BoxingChunkReader, DynChunkReader};
 use crate::parquet_depth::{MAX_DEPTH, is_too_deep};
 use crate::parquet_pages::CheckedPageReader;
@@ -351,10 +351,6 @@ fn read_batch<V>(
             })
         }
     }
-}
-
-fn field_to_f32(field: Field) -> f32 {
-    field_to_f64(field) as f32
 }
 
 /// Gives the same values as [`read_batch`] with [`field_to_f32`], without a [`Field`] for each.

@@ -472,9 +472,3 @@ pub fn field_to_string(field: Field) -> String {
         other => other.to_string(),
     }
 }
-
-/// Converts a field to f32, or to NaN if it is not a number. Goes through f64, as the text formats
-/// do, so that all formats give the same value.
-pub fn field_to_f32(field: Field) -> f32 {
-    table_reader::parquet::field_to_f64(field) as f32
-}

@@ -5,11 +5,12 @@ use std::fs::File;
 use parquet::record::Field;
 use serde_json::{Map, Value};
 use table_reader::ParquetFile;
+use table_reader::parquet::field_to_f32;
 
 use crate::error::DataError;
 use crate::files::source::DataSource;
 use crate::images::labels::excerpt;
-use crate::rows::parquet::{field_to_f32, field_to_string, parquet_error};
+use crate::rows::parquet::{field_to_string, parquet_error};
 
 /// Calls `on_record` for every row. NaN becomes null, and timestamps become strings with their time
 /// zone offset. A list becomes null if it is missing or empty, or its only value is missing.
