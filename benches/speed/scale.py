@@ -147,10 +147,19 @@ class FleetCluster(Cluster):
 
         wait_until(f"{kind} `{name}` to be {phase}", has_reached_phase)
 
-    def deploy(self, name: str, model: int) -> None:
-        spec = {"name": name, "model": f"{fleet.MODEL}{model}:1", "listen": "0.0.0.0:0"}
-        self.execute("submit", spec=spec)
-        self.wait("endpoint", name, "running")
+    def deploy(self, model_by_endpoint: dict[str, int]) -> None:
+        """Submits the endpoints, and waits until all of them run."""
+
+        def submit(name: str, model: int) -> None:
+            spec = {"name": name, "model": f"{fleet.MODEL}{model}:1", "listen": "0.0.0.0:0"}
+            self.execute("submit", spec=spec)
+
+        with ThreadPoolExecutor(CREATING_THREADS) as pool:
+            list(pool.map(submit, model_by_endpoint, model_by_endpoint.values()))
+
+        # Only one thread polls, because the polls take CPU time from the coordinator.
+        for name in model_by_endpoint:
+            self.wait("endpoint", name, "running")
 
     def populate(self, workers: int, job: Json) -> float:
         """Starts the workers and deploys one endpoint per worker. Returns the deployment time in seconds."""
@@ -165,14 +174,12 @@ class FleetCluster(Cluster):
         )
         self.attached(0)
 
-        models = [number // ENDPOINTS_PER_MODEL for number in range(workers)]
-        for number in set(models):
+        models = {f"e{number}": number // ENDPOINTS_PER_MODEL for number in range(workers)}
+        for number in set(models.values()):
             self.execute("submit", spec={**job["spec"], "name": f"{fleet.MODEL}{number}"})
             self.wait("job", f"{fleet.MODEL}{number}", "succeeded")
 
-        with ThreadPoolExecutor(CREATING_THREADS) as pool:
-            names = [f"e{number}" for number in range(workers)]
-            return time_call(lambda: list(pool.map(self.deploy, names, models)))
+        return time_call(lambda: self.deploy(models))
 
     def create_model_groups(self, count: int) -> float:
         """Returns the seconds that it took."""
@@ -295,7 +302,7 @@ def measure_commands(
         cluster.execute("stop", kind="endpoint", name=previous_endpoint)
         cluster.wait("replicas", previous_endpoint, "stopped")
         started_at = time.perf_counter()
-        cluster.deploy(f"again{repetition}", 0)
+        cluster.deploy({f"again{repetition}": 0})
         record_time("deploy, until it serves", time.perf_counter() - started_at)
 
     for name, seconds in times.items():
