@@ -29,6 +29,8 @@ M_MMAP_THRESHOLD = -3
 # The highest value to which glibc raises this threshold by itself.
 MMAP_THRESHOLD_BYTES = 32 << 20
 MAX_KEPT_FREE_BYTES = 512 << 20
+# A smaller step finishes on one thread before sleeping threads could wake up for each of its operations.
+MIN_PARALLEL_MULTIPLY_ADDS = 16_000_000
 
 T = TypeVar("T")
 
@@ -219,6 +221,11 @@ class TrainingLoop:
         if not state["is_over"]:
             job.log(f"stopped at step {state['step']}, checkpoint saved")
             sys.exit(STOPPED_EXIT_CODE)
+
+
+def use_one_thread_if_small(multiply_adds_per_step: float) -> None:
+    if multiply_adds_per_step < MIN_PARALLEL_MULTIPLY_ADDS:
+        torch.set_num_threads(1)
 
 
 def keep_freed_memory() -> None:

@@ -18,6 +18,9 @@ from .network import Object2VecNetwork
 if TYPE_CHECKING:
     import numpy
 
+# Updating a weight takes about as long as this many multiply-adds in a matrix product.
+MULTIPLY_ADDS_PER_UPDATE = 20
+
 
 def inherit_encoder_settings(job: Job) -> None:
     """Fills in the settings that the second encoder inherits from the first."""
@@ -50,6 +53,18 @@ def create_network(job: Job, labels: numpy.ndarray) -> Any:
     if network.is_regression:
         network.head[-1].bias.data.fill_(float(labels.mean()))
     return network.to(loop.device())
+
+
+def estimate_multiply_adds(network: Object2VecNetwork, pairs: PairDataset) -> float:
+    """Estimates the work of a step, as if every token passed through every layer."""
+    tokens_per_pair = max(float(side.lengths.mean()) for side in pairs.sides.values())
+    layers = [network.head, *(encoder.layers for encoder in network.encoders)]
+    layer_weights = sum(it.numel() for layer in layers for it in layer.parameters())
+    forward_pass = network.settings["mini_batch_size"] * tokens_per_pair * layer_weights
+
+    # The optimizer also updates every row of the embedding tables.
+    all_weights = sum(it.numel() for it in network.parameters())
+    return float(forward_pass + MULTIPLY_ADDS_PER_UPDATE * all_weights)
 
 
 def compute_metrics(
@@ -85,6 +100,7 @@ def train(job: Job) -> None:
     settings = job.settings
     pairs = datasets["train"]
     network = create_network(job, datasets["train"].labels)
+    loop.use_one_thread_if_small(estimate_multiply_adds(network, pairs))
     training = loop.TrainingLoop(
         job, network, loop.build_optimizer(job, settings["optimizer"], network)
     )
