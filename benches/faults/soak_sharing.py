@@ -105,7 +105,9 @@ class Adoptions(StreamingJobs):
         self.wait_for_description(name)
 
         # While roles are on, only an administrator may adopt a run.
-        self.second_cluster.ask(f"resume {name}", user="admin")
+        self.second_cluster.ask(
+            f"resume @{original}" if number % 2 else f"resume {name}", user="admin"
+        )
         if self.keeps_original(number):
             self.cluster.ask(f"resume {original}")
         else:
