@@ -32,6 +32,7 @@ import pyspark
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
+import results
 from compatibility.offline import isolate_network
 from harness.cluster import Cluster, free_ports, wait_until
 from harness.hosts import kill_all, process_tree
@@ -40,6 +41,7 @@ from harness.separate_hosts import SeparateHosts, file_object
 BYTES_PER_ROW = 101
 CUSTOMERS = 1_000_000
 FIRST_TIME = 1_700_000_000
+MAX_ADDED_START_SECONDS = 3
 FLOW = """
 target = "returned"
 source.uri = "{source}"
@@ -226,13 +228,6 @@ def time_in_turns(runs: dict[str, Callable[[], object]], rounds: int) -> dict[st
     return seconds
 
 
-def print_spread(label: str, values: list[float]) -> None:
-    print(
-        f"{label}: {statistics.median(values):.2f} ({min(values):.2f} to {max(values):.2f})",
-        flush=True,
-    )
-
-
 def measure_speed(program: str, folder: Path, options: argparse.Namespace) -> None:
     write_tables(folder, options.gigabytes)
     (folder / "flow.toml").write_text(FLOW.format(source="sales.csv"))
@@ -270,8 +265,8 @@ def measure_speed(program: str, folder: Path, options: argparse.Namespace) -> No
     for name in peers:
         settings = [it for it in runs if it.startswith(name)]
         fastest = min(settings, key=lambda it: statistics.median(seconds[it]))
-        pairs = zip(seconds[fastest], seconds["Cohort"], strict=True)
-        print_spread(f"speed against {fastest}", [peer / own for peer, own in pairs])
+        row = f"a flow over {options.gigabytes:g} GB"
+        results.ratio(row, seconds["Cohort"], seconds[fastest], "s", peer=name)
 
 
 def start_by_hand(engine: str, folder: Path) -> None:
@@ -343,8 +338,15 @@ def measure_start(program: str, folder: Path, options: argparse.Namespace) -> No
                 "by hand": partial(start_by_hand, engine, folder),
             }
             seconds = time_in_turns(runs, options.rounds)
-            print_spread(
-                f"{engine}: added seconds", [a - b for a, b in zip(*seconds.values(), strict=True)]
+            added_seconds = [
+                ours - by_hand for ours, by_hand in zip(*seconds.values(), strict=True)
+            ]
+            results.figure(
+                f"added to the start of {engine.title()}",
+                added_seconds,
+                "s",
+                at_most=MAX_ADDED_START_SECONDS,
+                note=f"by hand {statistics.median(seconds['by hand']):.0f} s",
             )
 
 
@@ -368,6 +370,7 @@ def main() -> None:
     os.environ["PATH"] = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
     with tempfile.TemporaryDirectory() as folder:
         parts[options.part](options.cluster, Path(folder), options)
+    results.finish()
 
 
 if __name__ == "__main__":

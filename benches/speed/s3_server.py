@@ -12,6 +12,7 @@ Requires boto3, wrk, chattr and weed.
 """
 
 import argparse
+import os
 import random
 import sys
 import time
@@ -150,7 +151,10 @@ def main() -> None:
     parser.add_argument(
         "--peer-without-flush", action="store_true", help="let SeaweedFS respond from memory"
     )
+    parser.add_argument("--seaweedfs", type=Path, help="the folder of `weed`, if not on the PATH")
     args = parser.parse_args()
+    if args.seaweedfs:
+        os.environ["PATH"] = f"{args.seaweedfs.resolve()}{os.pathsep}{os.environ['PATH']}"
 
     with object_stores.create_harness(str(args.cluster.resolve())) as harness:
         clients = [start_cohort(harness), start_seaweedfs(harness, not args.peer_without_flush)]

@@ -30,6 +30,7 @@ from pathlib import Path
 # Replace this script's folder, where `import streaming` would find it instead of MosaicML's package.
 sys.path[0] = str(Path(__file__).resolve().parents[1])
 
+import results
 from harness.generated_s3 import GeneratedS3
 from streaming_cases import channels, corpus, loader, peers, shuffle
 from streaming_cases.common import GIB, Benchmark, limited_disk
@@ -103,6 +104,7 @@ def main() -> None:
                     peers.compare(benchmark, kind, normalize=not arguments.peer_uint8)
                 else:
                     LOADER_MEASUREMENTS[name](host, kind)
+    results.finish()
 
 
 if __name__ == "__main__":

@@ -5,20 +5,23 @@ epoch in a new process, with an empty cache on tmpfs. The time of Python's impor
 """
 
 import copy
+import itertools
 import json
 import math
 import multiprocessing
 import os
+import statistics
 import tempfile
 from collections.abc import Callable
 from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
 from typing import TypeVar
 
+import results
 from harness.generated_s3 import GeneratedObject, GeneratedS3
 
 from . import peer_loaders
-from .common import GIB, Benchmark, format_ratios, limited_disk
+from .common import GIB, Benchmark, limited_disk
 from .datasets import DISTINCT_SEQUENCES, IMAGES_PER_SHARD, SEQUENCES_PER_GIB, Dataset
 from .peer_loaders import LITDATA, MOSAIC, Setting
 from .scan import Host, Timing
@@ -121,14 +124,20 @@ def compare(benchmark: Benchmark, kind: str, normalize: bool) -> None:
             for setting in finalists:
                 theirs[setting].append(time_peer(setting, dataset, normalize, math.inf))
 
-    for setting, timings in theirs.items():
-        assert all(
-            abs(run.samples - dataset.samples) <= dataset.rank_batch for run in ours + timings
-        )
-        steady = format_ratios(
-            [run.steady_rate for run in ours], [run.steady_rate for run in timings]
-        )
-        overall = format_ratios(
-            [run.overall_rate for run in ours], [run.overall_rate for run in timings]
-        )
-        print(f"{dataset} against {setting}: {steady}; including startup {overall}")
+    for run in itertools.chain(ours, *theirs.values()):
+        assert abs(run.samples - dataset.samples) <= dataset.rank_batch
+
+    report_against_fastest(str(dataset), ours, theirs, lambda run: run.steady_rate)
+    report_against_fastest(f"{dataset}, with startup", ours, theirs, lambda run: run.overall_rate)
+
+
+def report_against_fastest(
+    name: str,
+    ours: list[Timing],
+    theirs: dict[Setting, list[Timing]],
+    rate: Callable[[Timing], float],
+) -> None:
+    fastest = max(theirs, key=lambda setting: statistics.median(map(rate, theirs[setting])))
+    our_rates = [rate(run) for run in ours]
+    peer_rates = [rate(run) for run in theirs[fastest]]
+    results.ratio(name, our_rates, peer_rates, "samples/s", peer=fastest.library)

@@ -1,12 +1,15 @@
-"""Renders the benchmark page from the template `page.txt`.
+"""Renders the benchmark pages from the templates in `pages`.
 
 A line such as `@ gpt digits: memory` becomes the result tables of the parts (benchmarks) `gpt` and `digits`, with
-"memory" as the heading of the notes column. `$name` is replaced by a fact about the run.
+"memory" as the heading of the notes column. `$name` is replaced by a fact about the run. A section is left out if
+none of its parts has a result.
 """
 
 import json
+import re
 import string
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -15,10 +18,13 @@ from results import Row, format_spread
 from . import ROOT, SuiteError, chart, quotes
 
 PAGE, CHART, RESULTS_FILE = (Path(f"docs/benchmarks.{it}") for it in ("md", "svg", "json"))
-TEMPLATE = Path(__file__).with_name("page.txt")
-# The page's word limit, as counted by `wc -w`.
+DATA_PAGE = Path("docs/benchmarks-data.md")
+TEMPLATE_FOLDER = Path(__file__).with_name("pages")
+# Each page's word limit, as counted by `wc -w`.
 MAX_WORDS = 4000
 MIN_ROUNDS = 3
+# These mark the rows that are from other builds than the rest.
+BUILD_MARKS = "†‡§¶◊"
 # The labels that development builds print instead of a commit.
 DEVELOPMENT_LABELS = ("debug build", "development")
 
@@ -95,52 +101,99 @@ def format_tables(rows: list[Row], notes_heading: str) -> str:
     return "\n\n".join(tables_by_position[position] for position in sorted(tables_by_position))
 
 
+class PageRenderer:
+    """Fills in the templates, and tracks which parts and comparisons they show."""
+
+    def __init__(self, measurements: dict[str, Any]) -> None:
+        self.measurements = measurements
+        self.unused_parts = rows_by_part(measurements)
+        self.comparisons_by_section: dict[str, list[Row]] = {}
+
+        other_builds = {it["build"] for it in measurements["parts"].values() if "build" in it}
+        if len(other_builds) > len(BUILD_MARKS):
+            raise SuiteError("the results are from too many builds; run benches/all without --only")
+        self.mark_by_build = dict(zip(sorted(other_builds), BUILD_MARKS, strict=False))
+
+    def facts(self) -> dict[str, object]:
+        measurements = self.measurements
+        rows = [row for rows in rows_by_part(measurements).values() for row in rows]
+        dates = sorted({it["date"] for it in measurements["parts"].values() if "build" not in it})
+        legend = [f"Rows with {mark} are from {it}." for it, mark in self.mark_by_build.items()]
+        peers = [f"{name} {version}" for name, version in measurements["peers"].items()]
+        return {name: measurements[name] for name in ("processor", "machine", "commit")} | {
+            "date": " to ".join(dict.fromkeys([dates[0], dates[-1]])),
+            "other_builds": " ".join(legend),
+            "peers": ", ".join(peers),
+            "targets": sum(bool(row.target) for row in rows),
+            "missed": len(missed_targets(measurements)),
+            "automl_seconds": quotes.automl_seconds(measurements),
+        }
+
+    def render(self, page: Path) -> str:
+        template = TEMPLATE_FOLDER / f"{page.stem}.txt"
+        sections = re.split(r"(?m)^(?=## )", template.read_text())
+        text = "".join(self.render_section(section) for section in sections)
+
+        if (word_count := len(text.split())) > MAX_WORDS:
+            advice = f"shorten {template}, and run this again"
+            raise SuiteError(
+                f"{page} would have {word_count} words, expected at most {MAX_WORDS}; {advice}"
+            )
+        return text
+
+    def render_section(self, section: str) -> str:
+        part_names = " ".join(re.findall(r"(?m)^@ ([^:\n]+)", section)).split()
+        if part_names and self.unused_parts.keys().isdisjoint(part_names):
+            return ""
+
+        lines = string.Template(section).substitute(self.facts()).splitlines()
+        title = lines[0].removeprefix("## ")
+        lines = [self.format_parts(it[2:], title) if it.startswith("@ ") else it for it in lines]
+        return "".join(f"{line.rstrip()}\n" for line in lines)
+
+    def format_parts(self, directive: str, title: str) -> str:
+        names, _, notes_heading = directive.partition(": ")
+        rows = [row for name in names.split() for row in self.take_rows(name)]
+        if comparisons := [row for row in rows if row.peer]:
+            self.comparisons_by_section.setdefault(title, []).extend(comparisons)
+        return format_tables(rows, notes_heading)
+
+    def take_rows(self, part_name: str) -> list[Row]:
+        rows = self.unused_parts.pop(part_name, [])
+        build = self.measurements["parts"].get(part_name, {}).get("build")
+        mark = self.mark_by_build.get(build, "")
+        return [replace(row, name=f"{row.name} {mark}".rstrip()) for row in rows]
+
+
 def render(measurements: dict[str, Any]) -> dict[Path, str]:
     """Returns the content of each file that depends on the results."""
-    parts = rows_by_part(measurements)
-    misses = missed_targets(measurements)
-    dates = sorted({it["date"] for it in measurements["parts"].values()})
-    template_values = {name: measurements[name] for name in ("processor", "machine", "commit")} | {
-        "date": " to ".join(dict.fromkeys([dates[0], dates[-1]])),
-        "peers": ", ".join(f"{name} {version}" for name, version in measurements["peers"].items()),
-        "targets": sum(bool(row.target) for rows in parts.values() for row in rows),
-        "missed": len(misses),
-        "automl_seconds": quotes.automl_seconds(measurements),
-    }
-
-    lines = []
-    title = ""
-    unused_parts = dict(parts)
-    groups: dict[str, list[Row]] = {}
-    for line in string.Template(TEMPLATE.read_text()).substitute(template_values).splitlines():
-        title = line.removeprefix("## ") if line.startswith("## ") else title
-        if line.startswith("@ "):
-            names, _, notes_heading = line[2:].partition(": ")
-            rows = [row for name in names.split() for row in unused_parts.pop(name)]
-            groups.setdefault(title, []).extend(row for row in rows if row.peer)
-            line = format_tables(rows, notes_heading)
-            # A part that was measured apart from the others names its own build.
-            for part in map(measurements["parts"].get, names.split()):
-                line += f"\n\nThese figures are from {part['build']}." if "build" in part else ""
-        lines.append(line)
-    if unused_parts:
-        raise SuiteError(f"{TEMPLATE} has no line with `@` for: {', '.join(unused_parts)}")
-
-    page = "\n".join(lines) + "\n"
-    if (word_count := len(page.split())) > MAX_WORDS:
-        advice = f"shorten {TEMPLATE}, and run this again"
-        raise SuiteError(
-            f"{PAGE} would have {word_count} words, expected at most {MAX_WORDS}; {advice}"
-        )
+    renderer = PageRenderer(measurements)
+    pages = {page: renderer.render(page) for page in (PAGE, DATA_PAGE)}
+    if renderer.unused_parts:
+        names = ", ".join(renderer.unused_parts)
+        raise SuiteError(f"no template in {TEMPLATE_FOLDER} has a line with `@` for: {names}")
 
     return {
-        PAGE: page,
-        CHART: chart.draw({title: rows for title, rows in groups.items() if rows}),
+        **pages,
+        CHART: chart.draw(renderer.comparisons_by_section),
         # Put each row on its own line.
         RESULTS_FILE: json.dumps(measurements, ensure_ascii=False).replace('{"name"', '\n{"name"')
         + "\n",
-        **quotes.updated_pages(measurements, parts),
+        **quotes.updated_pages(measurements, rows_by_part(measurements)),
     }
+
+
+def add_published_parts(measurements: dict[str, Any]) -> dict[str, Any]:
+    """Fills in the published results of the parts that were not measured. Each names its own build."""
+    published = json.loads((ROOT / RESULTS_FILE).read_text())
+    published_build = f"commit `{published['commit']}` on an {published['processor']}"
+    is_same_build = all(published[it] == measurements[it] for it in ("commit", "processor"))
+    origin = (
+        {} if is_same_build else {"build": published_build, "processor": published["processor"]}
+    )
+
+    published_parts = {name: origin | part for name, part in published["parts"].items()}
+    return measurements | {"parts": published_parts | measurements["parts"]}
 
 
 def write(measurements: dict[str, Any], folder: Path) -> None:

@@ -1,8 +1,8 @@
-"""Benchmarks a release build against comparable tools (its peers), and writes docs/benchmarks.md with its chart.
+"""Benchmarks a release build against comparable tools (its peers), and writes the benchmark pages in docs.
 
-Also updates the figures in README.md and docs/what-to-expect.md. After installation, a run takes 90 minutes on
-two idle cores. The result of each part (benchmark) is cached per binary and machine, so after an interruption or a
-failure the same command measures only what is missing.
+Also updates the figures in README.md and docs/what-to-expect.md. After installation, a run takes over three hours
+on two idle cores. The result of each part (benchmark) is cached per binary and machine, so after an interruption
+or a failure the same command measures only what is missing.
 
 Exits with 1 if a target is missed, and with 2 if an error prevented writing the documents.
 """
@@ -181,7 +181,8 @@ class SuiteRun:
             "is_trial": self.is_trial,
             "peers": self.cache.versions(),
         }
-        return machine.describe() | metadata | {"parts": {it.name: self.kept(it) for it in PARTS}}
+        parts = {part.name: result for part in PARTS if (result := self.kept(part))}
+        return machine.describe() | metadata | {"parts": parts}
 
 
 def measure_all(args: argparse.Namespace) -> int:
@@ -217,11 +218,14 @@ def measure_all(args: argparse.Namespace) -> int:
 
     if failed := [it.name for it in selected_parts if not run.kept(it)]:
         raise SuiteError(f"failed: {', '.join(failed)}; the same command repeats only these")
-    if missing := [it.name for it in PARTS if not run.kept(it)]:
-        log_progress(f"the documents also need: {', '.join(missing)}")
+    missing = [it.name for it in PARTS if not run.kept(it)]
+    if missing and not args.update:
+        log_progress(f"the documents need --update, or also: {', '.join(missing)}")
         return 0
 
     measurements = run.collect_measurements()
+    if missing:
+        measurements = document.add_published_parts(measurements)
     folder = run.folder / "preview" if args.trial else ROOT
     document.write(measurements, folder)
     log_progress(f"written: {folder / document.PAGE}")
@@ -250,6 +254,7 @@ def parse_args() -> argparse.Namespace:
     )
     add("--only", nargs="+", choices=names, metavar="PART", help="measure only these")
     add("--again", action="store_true", help="forget their results first")
+    add("--update", action="store_true", help="keep the published results of the other parts")
     add("--trial", action="store_true", help="tiny sizes, one round; writes only into the cache")
 
     add_mode = parser.add_mutually_exclusive_group().add_argument

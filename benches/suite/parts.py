@@ -1,6 +1,4 @@
-"""Lists the suite's parts, each of which is one benchmark. They are sized to finish in about 90 minutes in total
-on two cores.
-"""
+"""Lists the suite's parts, each of which is one benchmark."""
 
 import re
 import shlex
@@ -46,14 +44,26 @@ def algorithm_part(name: str, script: str, python: str = "tables", rounds: int =
 
 
 SINGLE_STEP_FLAGS = "--rounds 1 --steps 1"
-# Listed in the order in which they appear in docs/benchmarks.md.
+# Listed in the order in which they appear in the benchmark pages.
 PARTS = [
-    pytorch_part("gpt", "train.py --only gpt", "--steps 5", f"{SINGLE_STEP_FLAGS} --shapes 1x2"),
+    pytorch_part(
+        "gpt", "train.py --only gpt", "--rounds 5 --steps 5", f"{SINGLE_STEP_FLAGS} --shapes 1x2"
+    ),
     pytorch_part(
         "digits", "train.py --only digits", "--rounds 5", f"{SINGLE_STEP_FLAGS} --shapes 1x2"
     ),
     pytorch_part("fashion", "train.py --only fashion", "", f"{SINGLE_STEP_FLAGS} --shapes 2x1"),
     pytorch_part("sharded", "plans.py --only 'zero 3'", "--steps 4", SINGLE_STEP_FLAGS),
+    pytorch_part(
+        "links", "speed/links.py", "", f"{SINGLE_STEP_FLAGS} --loss-steps 2 --only bf16 loss"
+    ),
+    Part(
+        "burn",
+        "pytorch",
+        "speed/burn.py {burn} speed --cluster {cluster}",
+        "--steps 8",
+        "--rounds 1 --steps 2",
+    ),
     Part(
         "llama",
         "tables",
@@ -81,6 +91,8 @@ PARTS = [
         "--faults 3",
         "--faults 1 --batch 1",
     ),
+    pytorch_part("shards", "speed/sharded_recovery.py kill", "", "--rounds 1 --batch 1"),
+    pytorch_part("groups", "speed/sharded_recovery.py kill --groups", "", "--rounds 1 --batch 1"),
     pytorch_part("saves", "checkpoint.py --program", "--rounds 5", "--rounds 1"),
     pytorch_part("checkpoints", "checkpoint.py --alone", "", "--rounds 1"),
     Part(
@@ -91,20 +103,37 @@ PARTS = [
         "1 --seconds 1 --peers mosec FastAPI",
     ),
     Part("serverless", "tables", "speed/cold_start.py {cluster}", "--rounds 5", "--rounds 1"),
-    Part("transform", "tables", "speed/transform.py --only-speed {cluster}", "500000 3", "4000 1"),
+    Part("transform", "tables", "speed/transform.py --only-speed {cluster}", "500000 5", "4000 1"),
+    Part(
+        "signed",
+        "feast",
+        "speed/signed_requests.py {cluster}",
+        "",
+        "--rounds 1 --seconds 1 --records 100",
+    ),
+    Part(
+        "s3",
+        "feast",
+        "speed/s3_server.py {cluster} --seaweedfs {seaweedfs}/bin",
+        "",
+        "--rounds 1 --seconds 1 --mib 1",
+    ),
     Part(
         "automl",
         "automl",
         "speed/automl.py {cluster} {automl-data} --keep {kept} --cores 1",
-        "--seconds 30",
+        "--seconds 20",
         "--seconds 20 --only attrition",
     ),
-    algorithm_part("linear", "linear_learner.py"),
+    algorithm_part("linear", "linear_learner.py", rounds=5),
     algorithm_part("geometry", "geometry.py --peers faiss"),
     algorithm_part("factorization", "factorization_machines.py"),
     algorithm_part("forest", "randomcutforest.py", rounds=9),
     algorithm_part("text", "blazingtext.py --only debian-sections reviews"),
     algorithm_part("deepar", "deepar.py --only flights", "pytorch"),
+    algorithm_part(
+        "networks", "networks.py --only object2vec semantic-segmentation", "pytorch", rounds=5
+    ),
     Part(
         "tuning",
         "pytorch",
@@ -116,7 +145,7 @@ PARTS = [
         "flows",
         "tables",
         "speed/flows.py {data}/flights-3m.parquet {data}/airports.csv --only speed",
-        "",
+        "--rounds 5",
         "--rounds 1",
     ),
     Part(
@@ -126,19 +155,34 @@ PARTS = [
         "",
         "--turns 1",
     ),
-    pytorch_part("images", "data.py", "--rounds 3 --images 30000", "--rounds 1 --images 100"),
+    pytorch_part("images", "data.py", "--rounds 5 --images 30000", "--rounds 1 --images 100"),
+    Part(
+        "loaders",
+        "loaders",
+        "speed/streaming.py {cluster} peers --data tokens tars",
+        "",
+        "--rounds 1 --scale 0.1",
+    ),
+    Part(
+        "spark",
+        "engines",
+        "speed/partitions.py {cluster} speed",
+        "--gigabytes 1",
+        "--rounds 1 --gigabytes 0.01",
+    ),
+    Part("engines", "engines", "speed/partitions.py {cluster} start", "", "--rounds 1"),
     Part(
         "features",
         "feast",
         "speed/features.py {cluster} reads",
-        "",
+        "--rounds 5 --seconds 3",
         "--records 100 --seconds 1 --rounds 1",
     ),
     Part(
         "joins",
         "feast",
         "speed/feature_joins.py {cluster}",
-        "",
+        "--rounds 5",
         "--events 2000 --rows 200 --ids 50 --rounds 1",
     ),
     Part(
@@ -157,6 +201,13 @@ PARTS = [
         "speed/history.py {cluster}",
         "--jobs 200000",
         "--jobs 1000 --repeats 1 --rounds 1",
+    ),
+    Part(
+        "scale",
+        "tables",
+        "speed/scale.py {cluster} --only consoles deployment groups",
+        "--jobs 200000 --rounds 5",
+        "--jobs 10000 --workers 20 --consoles 20 --groups 100 --rounds 1 --seconds 2.5",
     ),
     Part(
         "console",

@@ -45,6 +45,8 @@ PEERS = {
     "feast": ["feast==0.69.*"],
     "evidently": ["evidently==0.7.*"],
     "mlflow": ["mlflow==3.18.*"],
+    "engines": ["pyspark", "ray"],
+    "loaders": ["litdata==0.2.78", "mosaicml-streaming==0.13.0"],
 }
 # torchft needs these packages.
 TELEMETRY_PACKAGES = ["opentelemetry-sdk==1.39.*", "opentelemetry-exporter-otlp-proto-http==1.39.*"]
@@ -56,6 +58,7 @@ SUPPORT_PACKAGES = {
         "pyarrow",
         "scipy",
         "sentencepiece",
+        "timm==1.0.*",
         *TELEMETRY_PACKAGES,
     ],
     "tables": [
@@ -71,11 +74,17 @@ SUPPORT_PACKAGES = {
     "automl": ["pip", "pyarrow", "rdata", "xgboost-cpu"],
     "feast": ["boto3", "duckdb"],
     "evidently": [*COHORT_REQUIREMENTS, "pandas<3", "pyarrow"],
+    "engines": [
+        f"-r{ROOT}/python/cohort/{name}/requirements.txt"
+        for name in ("flows", "engines/spark", "engines/ray")
+    ],
+    "loaders": ["blake3", "iceoryx2", "msgpack", "pillow", "scikit-learn", "uvloop", "webdataset"],
 }
 ENVIRONMENTS = {name: peers + SUPPORT_PACKAGES.get(name, []) for name, peers in PEERS.items()}
-PYTORCH_ENVIRONMENTS = ("pytorch", "automl")
+PYTORCH_ENVIRONMENTS = ("pytorch", "automl", "loaders")
 # This package's sources include llama.cpp. conda-forge's build lacks AVX2, which would make the comparison unfair.
 LLAMA_CPP_PYTHON_VERSION = "0.3.38"
+SEAWEEDFS_VERSION = "4.18"
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 DATA_SETS = [
     "adult",
@@ -85,11 +94,15 @@ DATA_SETS = [
     "debian-sections",
     "reviews",
     "flights",
+    "movie-pairs",
+    "nuclei",
 ]
 # Maps each required executable or path to its Debian package.
 SYSTEM_PACKAGES = {
     "c++": "g++",
     "chromium": "chromium",
+    "ip": "iproute2",
+    "java": "default-jre-headless",
     "npm": "npm",
     "wrk": "wrk",
     "/usr/share/datasets/fashion-mnist": "dataset-fashion-mnist",
@@ -101,6 +114,12 @@ def run_command(*arguments: object, folder: Path | None = None) -> None:
     command = [str(argument) for argument in arguments]
     if subprocess.run(command, cwd=folder, check=False).returncode:
         raise SuiteError(f"`{' '.join(command)}` has failed")
+
+
+def read_burn_sources_id() -> str:
+    """Returns an id that changes with the committed sources that cohort-burn's speed depends on."""
+    command = ["git", "rev-parse", "HEAD:training/burn", "HEAD:collective"]
+    return subprocess.check_output(command, cwd=ROOT, text=True)
 
 
 def install_system() -> None:
@@ -130,6 +149,8 @@ class DependencyCache:
             "data": (self._data, DATA_SETS),
             "trial-data": (self._sample_trial_data, DATA_SETS),
             "automl-data": (self._fetch_automl_data, "three splits"),
+            "burn": (self._build_burn_crate, read_burn_sources_id()),
+            "seaweedfs": (self._install_seaweedfs, SEAWEEDFS_VERSION),
         }
 
     def get(self, name: str) -> Path:
@@ -148,7 +169,10 @@ class DependencyCache:
         return self.get(name) / "bin/python"
 
     def versions(self) -> dict[str, str]:
-        version_by_peer = {"llama.cpp of llama-cpp-python": LLAMA_CPP_PYTHON_VERSION}
+        version_by_peer = {
+            "llama.cpp of llama-cpp-python": LLAMA_CPP_PYTHON_VERSION,
+            "SeaweedFS": SEAWEEDFS_VERSION,
+        }
         for name, peers in PEERS.items():
             list_command = [self.uv, "pip", "list", "-q", "--format=json", f"-p{self.python(name)}"]
             installed = {
@@ -183,6 +207,18 @@ class DependencyCache:
             # uv links files to its cache, so a second PyTorch takes no extra disk space.
             run_command("env", f"UV={self.uv}", "bash", BENCHES / "install-pytorch.sh", folder)
         self._install_packages(folder, *ENVIRONMENTS[folder.name])
+
+    def _build_burn_crate(self, folder: Path) -> None:
+        run_command(sys.executable, BENCHES / "speed/burn.py", folder, "build")
+
+    def _install_seaweedfs(self, folder: Path) -> None:
+        if not shutil.which("micromamba"):
+            raise SuiteError("SeaweedFS comes from conda-forge; install micromamba first")
+
+        # micromamba refuses a folder that it did not create.
+        shutil.rmtree(folder)
+        package = f"seaweedfs={SEAWEEDFS_VERSION}"
+        run_command("micromamba", "create", "-y", "-q", "-p", folder, "-c", "conda-forge", package)
 
     def _fetch_llama_sources(self, folder: Path) -> Path:
         """Returns the llama.cpp source folder. Also installs CMake and Ninja in `folder/tools`."""
@@ -253,6 +289,9 @@ class DependencyCache:
         for path in data.glob("*/*"):
             truncated_path = folder / path.relative_to(data)
             truncated_path.parent.mkdir(exist_ok=True)
+            if path.is_dir():
+                shutil.copytree(path, truncated_path, dirs_exist_ok=True)
+                continue
             with path.open("rb") as file:
                 truncated_path.write_bytes(b"".join(itertools.islice(file, TRIAL_LINES)))
 

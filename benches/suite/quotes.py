@@ -19,13 +19,13 @@ SENTENCES = {
         "training continues after about {recovery} s; torchrun needs about {torchrun} s.",
         "restart about {restart} times as fast as under torchrun",
         "continue after {spare} s.",
-        "On an {processor}, Cohort serves this model {llama} times as fast as llama.cpp.",
-        "A small GPT trains {gpt} times as fast as with PyTorch on an {processor}, but",
+        "On an {llama_processor}, Cohort serves this model {llama} times as fast as llama.cpp.",
+        "A small GPT trains {gpt} times as fast as with PyTorch on an {gpt_processor}, but",
     ],
     "docs/what-to-expect.md": [
         "after about {recovery} s; torchrun needs about {torchrun} s (",
         "restart about {restart} times as fast as under torchrun",
-        "On an {processor}, a small GPT trains {gpt} times as fast as with PyTorch.",
+        "On an {gpt_processor}, a small GPT trains {gpt} times as fast as with PyTorch.",
         "is served {llama} times as fast as by llama.cpp,** and LoRA trains {lora} times as fast as with PEFT",
         "ties with AutoGluon on {autogluon_ties} of 15 tables,** wins on {autogluon_wins} and loses on {autogluon_losses}, in {seconds} s on one core.",
         "At worst, it is {behind} % behind the best",
@@ -62,11 +62,15 @@ def quoted_figures(measurements: dict[str, Any], parts: dict[str, list[Row]]) ->
     def count_tables(outcome: str) -> str:
         return f"{find_row('automl', outcome).median:.0f}"
 
+    def processor_of(part: str) -> str:
+        return str(measurements["parts"][part].get("processor", measurements["processor"]))
+
     # An empty name selects the benchmark's first row.
     recovery = find_row("recovery", "")
     algorithms = ("linear", "geometry", "factorization", "forest", "text", "deepar")
     return {
-        "processor": measurements["processor"],
+        "gpt_processor": processor_of("gpt"),
+        "llama_processor": processor_of("llama"),
         "seconds": automl_seconds(measurements),
         "autogluon_wins": count_tables("better than AutoGluon"),
         "autogluon_ties": count_tables("tied with AutoGluon"),
@@ -92,7 +96,7 @@ def quoted_figures(measurements: dict[str, Any], parts: dict[str, list[Row]]) ->
 def update_page(page: str, values: dict[str, str]) -> str:
     text = (ROOT / page).read_text()
     for sentence in SENTENCES[page]:
-        pattern = re.escape(sentence).replace(r"\{processor\}", "[^,\n]+")
+        pattern = re.sub(r"\\\{\w+_processor\\\}", r"[^,\\n]+", re.escape(sentence))
         matches = list(re.finditer(re.sub(r"\\\{\w+\\\}", lambda _: FIGURE_PATTERN, pattern), text))
         if len(matches) != 1:
             advice = f"expected once; change it in {__file__}, too"
