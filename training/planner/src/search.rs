@@ -123,8 +123,8 @@ pub enum PlanError {
     NoFeasiblePlan(String),
     /// A rank needs more memory than the job gives it.
     #[error(
-        "a rank needs about {:.1} GiB, but resources.memory = {limit}. {}",
-        to_gib(*.needed),
+        "a rank needs about {}, but resources.memory = {limit}. {}",
+        api::display::format_bytes(*.needed as u64),
         suggested_settings.as_ref().map_or("No other way to shard the job across its ranks fits in memory: use more ranks, or \
             raise the limit".into(), |settings| format!("These [parallel] settings fit: {settings}"))
     )]

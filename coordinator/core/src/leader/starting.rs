@@ -327,8 +327,8 @@ fn compare_fingerprints(job: Job<'_>, ranks: &[&TaskState]) -> FingerprintCheck 
             note: Some(format!("{difference}; the result is no longer bit-identical")),
         },
         true => FingerprintCheck::Rejected(format!(
-            "{difference}; the result would not be bit-identical: use hosts of the same type, or \
-             set parallel.determinism = \"relaxed\""
+            "{difference}; the result would not be bit-identical: use hosts of the same type and \
+             the same precision settings, or set parallel.determinism = \"relaxed\""
         )),
     }
 }

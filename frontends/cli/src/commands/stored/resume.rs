@@ -83,7 +83,7 @@ async fn has_record(client: &ClusterClient, name: &str) -> Result<bool> {
     for kind in [KIND_JOB, KIND_COMMAND] {
         match client.workload(kind, name).await {
             Err(ClientError::NotFound(_)) => {}
-            // A later request may succeed, and would then deny that a stored run exists.
+            // Returning `true` would skip the store, so a recovered leader would say "not found".
             Err(error) if error.exit_class() == ExitClass::Unavailable => return Err(error.into()),
             _ => return Ok(true),
         }
