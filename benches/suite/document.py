@@ -197,7 +197,7 @@ def add_published_parts(measurements: dict[str, Any]) -> dict[str, Any]:
 
 
 def write(measurements: dict[str, Any], folder: Path) -> None:
-    """Writes the documents to `folder`. Only a full run of a release build may change the repository."""
+    """Writes the documents to `folder`. A trial or a development build may not change the repository."""
     if folder == ROOT:
         if measurements["is_trial"] or measurements["commit"] in DEVELOPMENT_LABELS:
             raise SuiteError("these results are of a trial or a development build; run benches/all")

@@ -89,7 +89,7 @@ def quoted_figures(measurements: dict[str, Any], parts: dict[str, list[Row]]) ->
         "algorithms": format_ratio_range(*(it for name in algorithms for it in parts[name])),
         "flows": format_ratio_range(find_row("flows", "flights as CSV")),
         # Quote the lowest ratio, because Feast runs at half its usual rate in some rounds.
-        "features": format_short(min(find_row("features", "reads at the leader").values)),
+        "features": str(int(min(find_row("features", "reads at the leader").values))),
     }
 
 
