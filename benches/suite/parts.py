@@ -122,7 +122,7 @@ PARTS = [
         "automl",
         "automl",
         "speed/automl.py {cluster} {automl-data} --keep {kept} --cores 1",
-        "--seconds 20",
+        "--seconds 30",
         "--seconds 20 --only attrition",
     ),
     algorithm_part("linear", "linear_learner.py", rounds=5),
