@@ -193,23 +193,43 @@ STRAYS = "spark.range(99, numPartitions=8).write.csv(os.environ['CLUSTER_OUTPUT_
 FILLS = "spark.range(10**7).selectExpr('uuid()').repartition(2).write.save(format='noop', mode='append')"
 
 
-def bad_input():
-    def last_line(*arguments):
-        result = run_on(cluster, "spark", *arguments)
-        assert result.returncode != 0, result.stdout
-        return result.stdout.splitlines()[-1]
+def last_line(cluster, *arguments):
+    result = run_on(cluster, "spark", *arguments)
+    assert result.returncode != 0, result.stdout
+    return result.stdout.splitlines()[-1]
 
-    write_code(fails=START_SPARK + FAILS, strays=START_SPARK + STRAYS, fills=START_SPARK + FILLS)
+
+def bad_settings():
+    write_code()
+    with SeparateHosts(program, folder, 2) as cluster:
+        without_java = last_line(cluster, "-e", "JAVA_HOME=/none", "true")
+        assert "apt install default-jre-headless" in without_java
+        assert "Spark needs 1,536 MiB: raise --memory" in last_line(
+            cluster, "--memory=1GiB", "true"
+        )
+
+
+def last_line_of_spark_job(statement):
+    """Runs the statement on two hosts that share a disk of 50 MB."""
+    write_code(job=START_SPARK + statement)
     small_disk = folder / "small"
     small_disk.mkdir()
     subprocess.run(["mount", "-t", "tmpfs", "-o", "size=50m", "none", small_disk], check=True)
 
     with SeparateHosts(program, small_disk, 2) as cluster:
-        assert "apt install default-jre-headless" in last_line("-e", "JAVA_HOME=/none", "true")
-        assert "Spark needs 1,536 MiB: raise --memory" in last_line("--memory=1GiB", "true")
-        assert last_line("python", "fails.py").endswith("ZeroDivisionError: division by zero")
-        assert "which the other hosts do not share" in last_line("python", "strays.py")
-        assert "disk for shuffle files is full" in last_line("python", "fills.py")
+        return last_line(cluster, "python", "job.py")
+
+
+def failing_task():
+    assert last_line_of_spark_job(FAILS).endswith("ZeroDivisionError: division by zero")
+
+
+def unshared_output():
+    assert "which the other hosts do not share" in last_line_of_spark_job(STRAYS)
+
+
+def full_disk():
+    assert "disk for shuffle files is full" in last_line_of_spark_job(FILLS)
 
 
 # Tries each port on which the engine listens, as Spark's and Ray's clients and as a browser would.

@@ -36,8 +36,23 @@ fn ray_survives_a_lost_host_and_contacts_no_other() {
 }
 
 #[test]
-fn each_failure_ends_with_one_clear_line() {
-    run_scenario("bad_input");
+fn missing_java_or_memory_ends_with_one_clear_line() {
+    run_scenario("bad_settings");
+}
+
+#[test]
+fn a_failing_task_ends_with_one_clear_line() {
+    run_scenario("failing_task");
+}
+
+#[test]
+fn output_on_an_unshared_disk_ends_with_one_clear_line() {
+    run_scenario("unshared_output");
+}
+
+#[test]
+fn a_full_disk_ends_with_one_clear_line() {
+    run_scenario("full_disk");
 }
 
 #[test]
