@@ -75,8 +75,19 @@ fn parse_error(error: &toml::de::Error, text: &str, origin: &str) -> DocumentErr
         }
         _ => origin.to_owned(),
     };
-    DocumentError::Invalid { origin, message: without_rust_types(error.message()) }
+
+    let message = match error.message() {
+        message if UNQUOTED_CHOICE_MESSAGES.contains(&message) => {
+            "invalid type, expected the name of a choice, in quotes".to_owned()
+        }
+        message => without_rust_types(message),
+    };
+    DocumentError::Invalid { origin, message }
 }
+
+/// What the `toml` crate says if a setting with named choices gets a value that is not a string.
+const UNQUOTED_CHOICE_MESSAGES: [&str; 2] =
+    ["wanted string or table", "invalid type: unit variant, expected string only"];
 
 /// Maps the type names in serde's messages to wording for users.
 const TYPE_DESCRIPTIONS: [(&str, &str); 6] = [
@@ -194,6 +205,18 @@ mod tests {
 
         let error = parse::<Positive>("keep = 0\n", "job.toml").expect_err("zero").to_string();
         assert!(error.ends_with("`0`, expected a whole number of at least 1"), "{error}");
+    }
+
+    #[test]
+    fn a_number_for_a_choice_asks_for_a_name() {
+        type Parallel = crate::job::ParallelConfig;
+        let text = "gradient_precision = 16\n";
+        let table = parse(text, "job.toml").expect("valid TOML");
+
+        let errors = [parse::<Parallel>(text, "job.toml"), from_table::<Parallel>(table, "--set")];
+        for error in errors.map(|result| result.expect_err("a number").to_string()) {
+            assert!(error.ends_with("expected the name of a choice, in quotes"), "{error}");
+        }
     }
 
     #[test]

@@ -276,7 +276,7 @@ fn collect_changes(path: &str, previous: &Value, current: &Value, changes: &mut 
         changes.push(format!("{path} has changed"));
     } else if previous != current {
         let format_value = |value: &Value| match value {
-            Value::Null => "not set".to_owned(),
+            Value::Null => "the default".to_owned(),
             value => format!("{:.200}", value.to_string()),
         };
         changes.push(format!(

@@ -26,9 +26,13 @@ pub fn take_command_table(
         return Err(usage_error(format!("`{command}` must be a table: write [{command}]")));
     };
     move_top_level_name(&mut file, &mut table, command).map_err(usage_error)?;
-    if let Some(other) = file.keys().next() {
+    if let Some((other, value)) = file.iter().next() {
+        let advice = match value.is_table() {
+            true => format!("remove [{other}], which does not apply to [{command}]"),
+            false => format!("move `{other}` into [{command}], or remove it"),
+        };
         return Err(usage_error(format!(
-            "a file with [{command}] cannot have other sections: move `{other}` into [{command}], or remove it"
+            "a file with [{command}] cannot have other sections: {advice}"
         )));
     }
     Ok((format!("`{origin}`"), table))
