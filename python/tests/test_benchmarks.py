@@ -93,6 +93,23 @@ def test_unpublishable_results_are_rejected(measured, reason, monkeypatch, tmp_p
     assert not any(tmp_path.iterdir())
 
 
+def test_an_update_marks_the_rows_of_each_earlier_build(monkeypatch, tmp_path) -> None:
+    monkeypatch.setattr(document, "ROOT", tmp_path)
+    document.write(fake_results(commit="first"), tmp_path)
+
+    for commit, part in [("second", "gpt"), ("third", "digits"), ("third", "links")]:
+        measured = fake_results(commit=commit)
+        measured["parts"] = {part: measured["parts"][part]}
+        document.write(document.add_published_parts(measured), tmp_path)
+
+    page = (tmp_path / document.PAGE).read_text()
+    assert "a release build of commit `third`" in page
+    assert "Rows with † are from commit `first`" in page
+    assert "Rows with ‡ are from commit `second`" in page
+    for label in ("recovery †", "gpt ‡", "digits", "links"):
+        assert f"\n| {label} | 4.00 " in page
+
+
 def split_scores(scores: list[float], noise: float, seed: int) -> list[automl_ties.SplitScore]:
     """Returns scores whose bootstrap samples have a large part that all tools share, and `noise` of their own."""
     shared, own = random.Random(0), random.Random(seed)
