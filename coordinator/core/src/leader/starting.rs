@@ -8,7 +8,7 @@
 use std::net::SocketAddr;
 
 use api::fingerprint::{FingerprintChange, compare};
-use api::ids::{Generation, Name, Step};
+use api::ids::{Generation, Name, Rank, Step};
 use api::protocol::session::ExitCause;
 use api::records::{Phase, Placement};
 
@@ -76,6 +76,11 @@ impl Leader {
         job: Job<'_>,
         presence: &TaskPresence,
     ) {
+        if let Some(rank) = self.find_finished_survivor(job, presence) {
+            let explanation = format!("rank {} finished before it could reconnect", rank.0);
+            return self.start_over(draft, job, &explanation);
+        }
+
         let now = self.now;
         // Send the regroup orders first, which move surviving ranks to the new generation. A start
         // order makes a worker kill all tasks that are still in an older generation.
@@ -142,6 +147,22 @@ impl Leader {
                 self.workers.send_peers(draft, job, &presence.present, &addresses);
             }
         }
+    }
+
+    /// Returns a rank from the previous generation that has exited without an error while others
+    /// wait for it. A rank that is past its last collective never reads the order to regroup.
+    fn find_finished_survivor(&self, job: Job<'_>, presence: &TaskPresence) -> Option<Rank> {
+        let gang = self.gangs.get(&job.id).filter(|_| job.is_built_in_job())?;
+        let is_survivor =
+            |rank: &Rank| job.gang().iter().any(|it| it.rank == *rank && it.started_as.is_some());
+        let rank = gang.completed_ranks().find(is_survivor)?;
+
+        let has_peers =
+            |placement| self.workers.task(&job, placement).is_some_and(|task| task.has_peers);
+        let is_group_formed = presence.unstarted.is_empty()
+            && presence.disconnected.is_empty()
+            && presence.present.iter().all(has_peers);
+        (!is_group_formed).then_some(rank)
     }
 
     /// Waits for missing fingerprints, and starts over on timeout.
