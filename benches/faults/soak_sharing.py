@@ -62,8 +62,8 @@ class Adoptions(StreamingJobs):
         super().__init__(first.cluster, first)
         self.second_programs = second
         self.second_cluster = second.cluster
-        # The step at which each job was stopped.
-        self.stopped_steps: dict[int, int] = {}
+        # The status of each job when it had stopped.
+        self.stopped_statuses: dict[int, Any] = {}
 
     def keeps_original(self, number: int) -> bool:
         return number % 2 == 1
@@ -76,8 +76,8 @@ class Adoptions(StreamingJobs):
             time.sleep(0.1)
         return status
 
-    def stop_after_checkpoint(self, job: str) -> int:
-        """Stops a job of the first cluster, and returns the step of its last checkpoint."""
+    def stop_after_checkpoint(self, job: str) -> Any:
+        """Stops a job of the first cluster, and returns its status."""
         self.wait_for_job(job, "checkpoint", lambda status: bool(status["checkpoint"]))
         # A job that has just ended cannot be stopped.
         with contextlib.suppress(UnexpectedResponseError):
@@ -86,7 +86,7 @@ class Adoptions(StreamingJobs):
         status = self.wait_for_job(job, "end", lambda it: it["phase"] in ("stopped", "succeeded"))
         if status["phase"] == "succeeded":
             raise UnknownOutcomeError("the job has succeeded before it was stopped")
-        return int(status["checkpoint"]["step"])
+        return status
 
     def wait_for_description(self, name: str) -> None:
         """Waits until the store describes the job as stopped. A running job cannot be adopted."""
@@ -100,7 +100,7 @@ class Adoptions(StreamingJobs):
 
     def do(self, number: int) -> None:
         original = self.submit_job(number)
-        self.stopped_steps[number] = self.stop_after_checkpoint(original)
+        self.stopped_statuses[number] = self.stop_after_checkpoint(original)
         name = f"{self.name_prefix}{number}"
         self.wait_for_description(name)
 
@@ -128,7 +128,12 @@ class Adoptions(StreamingJobs):
             ["metrics", found["id"], "--csv", "-m", "train:loss"]
         )
         first_step = min(int(it["step"]) for it in csv.DictReader(points.splitlines()))
-        expect("first step of the copy", first_step, self.stopped_steps[number] + 1)
+        stopped_status = self.stopped_statuses[number]
+        next_step = stopped_status["checkpoint"]["step"] + 1
+        # The ranks of a lost worker keep writing checkpoints, which the copy finds in the store.
+        has_newer_checkpoint = stopped_status["failures"] > 0 and first_step > next_step
+        if not has_newer_checkpoint:
+            expect("first step of the copy", first_step, next_step)
 
         if number in self.acknowledged:
             originals = self.originals.get(number, [])
