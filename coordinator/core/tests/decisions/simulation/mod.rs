@@ -54,6 +54,10 @@ fn regression_step_lists_pass() {
     let regressions = [
         include_str!("found/deletion_waits_for_the_index.txt"),
         include_str!("found/place_is_given_away.txt"),
+        include_str!("found/project_has_archived_records.txt"),
+        include_str!("found/two_updates_share_slots.txt"),
+        include_str!("found/worker_returns_before_a_commit.txt"),
+        include_str!("found/worker_returns_to_a_deposed_leader.txt"),
     ];
     for text in regressions {
         let (transcript, outcome) = shrink::run_with_transcript(&plan::parse(text));

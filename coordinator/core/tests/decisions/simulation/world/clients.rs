@@ -65,8 +65,21 @@ impl World {
         let caller = caller.clone();
         let command = command.clone();
 
+        if self.deletes_project_with_archived_records(&command) {
+            return;
+        }
+
         self.claim_name_for(&command);
         self.feed_request(LeaderInput::Command { caller, command }, Some(request_index));
+    }
+
+    /// The coordinator refuses such a request before the core sees it, in `check_project_empty`.
+    fn deletes_project_with_archived_records(&self, command: &Command) -> bool {
+        let Command::Delete { kind, name, .. } = command else { return false };
+        let is_archived =
+            |key: &RecordKey| self.harness.records.get_live(&key.kind, &key.id).is_none();
+        let mut records = self.audit.mirror.all();
+        kind == "project" && records.any(|it| it.record.project() == name && is_archived(&it.key))
     }
 
     /// Resends one of the last four requests.

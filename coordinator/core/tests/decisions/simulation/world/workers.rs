@@ -45,6 +45,8 @@ pub struct SimulatedWorker {
     unhealthy: Option<String>,
     /// When a leader last heard from the worker.
     last_heard_at: Option<Millis>,
+    /// Whether the worker reconnected after its lease expired, and no leader has welcomed it since.
+    is_returning: bool,
     /// For each task, the generation that its workload had reached when the worker reconnected
     /// after its lease expired.
     missed_generations: BTreeMap<TaskId, Generation>,
@@ -135,6 +137,14 @@ impl World {
         self.workers.iter().find(|(_, it)| it.session == Some(session)).map(|(name, _)| *name)
     }
 
+    /// Returns the newest generation that the leader has decided on, even if it is not committed.
+    fn decided_generation(&self, workload: &Name) -> Option<Generation> {
+        let kind = self.audit.mirror.workload(workload)?.spec.kind();
+        let record = self.harness.records.get(kind, workload.as_str())?;
+        let json: serde_json::Value = serde_json::from_slice(&record.json).ok()?;
+        serde_json::from_value(json["status"]["generation"].clone()).ok()
+    }
+
     // Sessions.
 
     pub(super) fn attach_worker(&mut self, name: &'static str) {
@@ -147,10 +157,11 @@ impl World {
         let session = SessionId(self.session_count);
         let now = self.harness.now;
         let host = find_host(name);
-        if self.workers[name].last_heard_at.is_some_and(|it| now.since(it) > LEASE_MS) {
-            let current_generation = |task: &TaskId| {
-                Some((task.clone(), self.audit.mirror.workload(&task.workload)?.status.generation))
-            };
+        let worker = self.worker(name);
+        worker.is_returning |= worker.last_heard_at.is_some_and(|it| now.since(it) > LEASE_MS);
+        if worker.is_returning {
+            let current_generation =
+                |task: &TaskId| Some((task.clone(), self.decided_generation(&task.workload)?));
             let missed_generations =
                 self.workers[name].tasks.keys().filter_map(current_generation).collect();
             self.worker(name).missed_generations = missed_generations;
@@ -392,7 +403,10 @@ impl World {
             CoordinatorMessage::Drain { .. } => self.handle_drain_order(name, true),
             CoordinatorMessage::Undrain => self.handle_drain_order(name, false),
             CoordinatorMessage::Check { request, .. } => self.check_host(name, request),
-            CoordinatorMessage::Welcome { .. } => worker.is_registered = true,
+            CoordinatorMessage::Welcome { .. } => {
+                worker.is_registered = true;
+                worker.is_returning = false;
+            }
             CoordinatorMessage::Stacks { .. } => {}
             CoordinatorMessage::Offload { .. } | CoordinatorMessage::Upload { .. } => {
                 panic!("the core sends no such order")
@@ -461,8 +475,12 @@ impl World {
         let is_same_workload = |(other, _): (&TaskId, _)| other.workload == task.workload;
         let shares_slot =
             matches!(assignment, Assignment::Serve(_)) && others().any(is_same_workload);
-        let slots = find_host(name).slots as usize + usize::from(shares_slot);
-        assert!(others().count() < slots, "no slot: `{task}` on {name}, {:?}", worker.tasks.keys());
+        let needed_slots = match shares_slot {
+            true => count_slots_after_updates(others(), &task.workload),
+            false => others().count() + 1,
+        };
+        let slots = find_host(name).slots as usize;
+        assert!(needed_slots <= slots, "no slot: `{task}` on {name}, {:?}", worker.tasks.keys());
 
         let is_taken = |gpu| others().any(|(_, process)| process.resources.gpus.contains(gpu));
         assert!(!resources.gpus.iter().any(is_taken), "no GPU: `{task}` on {name}");
@@ -501,12 +519,15 @@ impl World {
         }
 
         for (name, worker) in &self.workers {
-            let has_valid_lease =
-                worker.last_heard_at.is_some_and(|it| self.harness.now.since(it) <= LEASE_MS);
+            // A hello renews no lease if the leader was deposed before it could commit the welcome.
+            let is_still_lost = worker.is_returning && worker.session.is_none();
+            let has_valid_lease = !is_still_lost
+                && worker.last_heard_at.is_some_and(|it| self.harness.now.since(it) <= LEASE_MS);
             // Exempt a generation that started while this worker's lease had expired, because the
             // leader then considered the worker's tasks lost.
             let was_visible = |other_task: &&TaskId| {
-                worker.missed_generations.get(*other_task) != Some(&task.generation)
+                let missed_generation = worker.missed_generations.get(*other_task);
+                missed_generation.is_none_or(|missed| *missed < task.generation)
             };
             for other_task in worker.tasks.keys().filter(|_| has_valid_lease).filter(was_visible) {
                 assert!(
@@ -517,4 +538,24 @@ impl World {
             }
         }
     }
+}
+
+/// Counts the slots that stay taken once stopping tasks have exited, and each other endpoint that is
+/// being updated has retired the replica whose slot it shares.
+fn count_slots_after_updates<'a>(
+    tasks: impl Iterator<Item = (&'a TaskId, &'a SimulatedProcess)>,
+    own_workload: &Name,
+) -> usize {
+    let mut processes_by_workload: BTreeMap<&Name, Vec<&SimulatedProcess>> = BTreeMap::new();
+    for (task, process) in tasks.filter(|(_, process)| !process.is_stopping) {
+        processes_by_workload.entry(&task.workload).or_default().push(process);
+    }
+
+    let mut slots = 0;
+    for (workload, processes) in processes_by_workload {
+        let is_updating =
+            processes.len() > 1 && processes.iter().any(|it| it.assignment.shares_slot());
+        slots += processes.len() - usize::from(is_updating && workload != own_workload);
+    }
+    slots
 }
