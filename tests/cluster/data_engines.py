@@ -3,6 +3,7 @@
 Commands run in this Python, which has both engines. Ray runs only in a network without a route to other hosts.
 """
 
+import contextlib
 import http.cookiejar
 import json
 import os
@@ -142,12 +143,19 @@ def survive_a_lost_host(cluster, engine, check_ui):
     return cluster.logs("job")
 
 
-def spark():
+@contextlib.contextmanager
+def offline_hosts():
+    """Yields three hosts, and then checks that nothing has tried to reach another."""
     go_offline()
     with SeparateHosts(program, folder, 3) as cluster:
         attempts = count_outbound_attempts()
-        code = write_code(job=PAUSE + SPARK_SQL)
-        shutil.copy(SPARK_EXAMPLES / "wordcount.py", code)
+        yield cluster
+        assert count_outbound_attempts() == attempts
+
+
+def spark_example():
+    with offline_hosts() as cluster:
+        shutil.copy(SPARK_EXAMPLES / "wordcount.py", write_code())
         s3 = s3_client(cluster)
         s3.put_object(Bucket="cohort", Key="words.txt", Body=b"to be\nor not to be\n")
         output = output_of(
@@ -155,32 +163,35 @@ def spark():
         )
         assert "be: 2" in output and "not: 1" in output, output
 
-        def check_ui(get):
-            assert 'href="/apps/job/stages/"' in get("jobs/")
-            [application] = json.loads(get("api/v1/applications"))
-            assert len(json.loads(get(f"api/v1/applications/{application['id']}/executors"))) == 3
 
+def spark():
+    def check_ui(get):
+        assert 'href="/apps/job/stages/"' in get("jobs/")
+        [application] = json.loads(get("api/v1/applications"))
+        assert len(json.loads(get(f"api/v1/applications/{application['id']}/executors"))) == 3
+
+    with offline_hosts() as cluster:
+        write_code(job=PAUSE + SPARK_SQL)
         assert f"total {TOTAL}" in survive_a_lost_host(cluster, "spark", check_ui)
-        assert count_outbound_attempts() == attempts
 
 
-def ray_engine():
-    go_offline()
-    with SeparateHosts(program, folder, 3) as cluster:
-        attempts = count_outbound_attempts()
-        code = write_code(job=PAUSE + RAY_DATA)
-        shutil.copy(RAY_EXAMPLES / "tune_basic_example.py", code)
+def ray_example():
+    with offline_hosts() as cluster:
+        shutil.copy(RAY_EXAMPLES / "tune_basic_example.py", write_code())
         home = ["--env", f"HOME={folder}"]
         output = output_of(cluster, "ray", *home, "python", "tune_basic_example.py", "--smoke-test")
         assert "Best hyperparameters found were" in output, output
 
-        def check_ui(get):
-            assert "Ray Dashboard" in get("")
-            assert json.loads(get("api/v0/nodes"))["data"]["result"]["total"] == 2
 
+def ray_engine():
+    def check_ui(get):
+        assert "Ray Dashboard" in get("")
+        assert json.loads(get("api/v0/nodes"))["data"]["result"]["total"] == 2
+
+    with offline_hosts() as cluster:
+        write_code(job=PAUSE + RAY_DATA)
         logs = survive_a_lost_host(cluster, "ray", check_ui)
         assert "nodes 2" in logs and f"total {TOTAL} {TOTAL}" in logs, logs
-        assert count_outbound_attempts() == attempts
 
 
 START_SPARK = """

@@ -26,6 +26,16 @@ fn run_scenario(scenario: &str) {
 }
 
 #[test]
+fn spark_s_word_count_example_runs_offline() {
+    run_scenario("spark_example");
+}
+
+#[test]
+fn ray_s_tuning_example_runs_offline() {
+    run_scenario("ray_example");
+}
+
+#[test]
 fn spark_survives_a_lost_host_and_contacts_no_other() {
     run_scenario("spark");
 }
