@@ -8,7 +8,7 @@
 use std::net::SocketAddr;
 
 use api::fingerprint::{FingerprintChange, compare};
-use api::ids::{Generation, Name, Rank, Step};
+use api::ids::{Generation, Name, Step};
 use api::protocol::session::ExitCause;
 use api::records::{Phase, Placement};
 
@@ -37,18 +37,21 @@ impl Leader {
             return draft.explain_wait(&job.id, &text);
         }
 
-        // A rank that has the peers of an older generation does not count, because it never
-        // received the order to join this generation.
-        let has_peers = |placement: &Placement| {
-            let task = self.workers.task(&job, placement);
-            task.is_some_and(|task| task.has_peers && task.generation == job.generation())
-        };
         let all_known = presence.missing.is_empty() && presence.lost.is_empty();
-        if all_known && presence.present.iter().all(has_peers) {
+        if all_known && self.have_current_peers(job, &presence.present) {
             return self.mark_job_running(draft, job, None);
         }
 
         self.start_over(draft, job, LEADER_CHANGED_REASON);
+    }
+
+    /// Returns whether all these ranks have their peers' addresses. The peers of an older
+    /// generation do not count, because that rank never received the order to join this one.
+    fn have_current_peers(&self, job: Job<'_>, placements: &[Placement]) -> bool {
+        placements.iter().all(|placement| {
+            let task = self.workers.task(&job, placement);
+            task.is_some_and(|task| task.has_peers && task.generation == job.generation())
+        })
     }
 
     /// Forms a new group from the ranks, or requeues the job if no rank holds the training state.
@@ -76,9 +79,11 @@ impl Leader {
         job: Job<'_>,
         presence: &TaskPresence,
     ) {
-        if let Some(rank) = self.find_finished_survivor(job, presence) {
-            let explanation = format!("rank {} finished before it could reconnect", rank.0);
-            return self.start_over(draft, job, &explanation);
+        let is_group_formed = presence.unstarted.is_empty()
+            && presence.disconnected.is_empty()
+            && self.have_current_peers(job, &presence.present);
+        if !is_group_formed && self.start_over_if_survivor_finished(draft, job) {
+            return;
         }
 
         let now = self.now;
@@ -98,7 +103,10 @@ impl Leader {
 
         let tasks = presence.present.iter().map(|placement| self.workers.task(&job, placement));
         let Some(ranks) = tasks.collect::<Option<Vec<&TaskState>>>() else { return };
-        if ranks.iter().all(|rank| rank.stage == TaskStage::Running) {
+        let is_running = |rank: &&TaskState| {
+            rank.stage == TaskStage::Running && rank.generation == job.generation()
+        };
+        if ranks.iter().all(is_running) {
             let step = ranks.iter().filter_map(|rank| rank.step).max();
             return self.mark_job_running(draft, job, step);
         }
@@ -149,20 +157,25 @@ impl Leader {
         }
     }
 
-    /// Returns a rank from the previous generation that has exited without an error while others
-    /// wait for it. A rank that is past its last collective never reads the order to regroup.
-    fn find_finished_survivor(&self, job: Job<'_>, presence: &TaskPresence) -> Option<Rank> {
-        let gang = self.gangs.get(&job.id).filter(|_| job.is_built_in_job())?;
-        let is_survivor =
-            |rank: &Rank| job.gang().iter().any(|it| it.rank == *rank && it.started_as.is_some());
-        let rank = gang.completed_ranks().find(is_survivor)?;
+    /// Starts over if a rank from the previous generation has exited without an error, and returns
+    /// whether it did. A rank that is past its last collective never reads the order to regroup.
+    pub(super) fn start_over_if_survivor_finished(
+        &mut self,
+        draft: &mut DecisionBuilder,
+        job: Job<'_>,
+    ) -> bool {
+        let Some(gang) = self.gangs.get(&job.id).filter(|_| job.is_built_in_job()) else {
+            return false;
+        };
+        let is_finished_survivor = |placement: &&Placement| {
+            placement.started_as.is_some() && gang.completed_ranks().any(|it| it == placement.rank)
+        };
+        let Some(survivor) = job.gang().iter().find(is_finished_survivor) else { return false };
 
-        let has_peers =
-            |placement| self.workers.task(&job, placement).is_some_and(|task| task.has_peers);
-        let is_group_formed = presence.unstarted.is_empty()
-            && presence.disconnected.is_empty()
-            && presence.present.iter().all(has_peers);
-        (!is_group_formed).then_some(rank)
+        let explanation =
+            format!("a rank on `{}` finished before it could reconnect", survivor.worker);
+        self.start_over(draft, job, &explanation);
+        true
     }
 
     /// Waits for missing fingerprints, and starts over on timeout.

@@ -310,6 +310,9 @@ impl Leader {
         if was_stop_requested {
             return self.requeue_job(draft, job);
         }
+        if job.phase() == Phase::Starting && self.start_over_if_survivor_finished(draft, job) {
+            return;
+        }
 
         // Count this as a failure, or the job could restart forever.
         let Some(placement) = job.gang().first() else { return };
