@@ -166,6 +166,7 @@ fn transform_as_replica(task: &TaskId, assignment: &Assignment) -> Option<Assign
         model,
         listen: (Ipv4Addr::LOCALHOST, 0).into(),
         previous_replicas: Vec::new(),
+        replaces_local_replica: false,
         gpus: command.gpus,
         replicas_per_host: command.peers.iter().filter(|peer| Some(peer.ip()) == host).count()
             as u32,

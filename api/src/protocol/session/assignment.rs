@@ -49,7 +49,9 @@ impl Assignment {
     /// Returns whether the task needs no slot of its own, because it replaces a replica that ends
     /// soon.
     pub fn shares_slot(&self) -> bool {
-        matches!(self, Self::Serve(serve) if !serve.previous_replicas.is_empty())
+        let Self::Serve(serve) = self else { return false };
+        // Leaders of earlier releases set only `previous_replicas`.
+        serve.replaces_local_replica || !serve.previous_replicas.is_empty()
     }
 
     /// Returns whether the task starts as a spare.
@@ -188,6 +190,9 @@ pub struct ServeAssignment {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[serde(rename = "former")]
     pub previous_replicas: Vec<SocketAddr>,
+    /// Whether an outdated replica on the same worker ends once this one serves.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub replaces_local_replica: bool,
     /// Number of GPUs granted to the replica.
     #[serde(default)]
     pub gpus: u32,

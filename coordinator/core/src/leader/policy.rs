@@ -351,6 +351,11 @@ impl Leader {
                 let previous_replicas = previous_replicas.copied().collect();
                 let listen = spec.listen;
 
+                let is_outdated_neighbour =
+                    |other: &Placement| other.worker == placement.worker && !spec.matches_placement(other);
+                let replaces_local_replica =
+                    spec.matches_placement(placement) && workload.gang().iter().any(is_outdated_neighbour);
+
                 let schedulable_workers = self.workers.values().filter(|worker| worker.accepts_tasks());
                 let hosts: BTreeSet<&String> = schedulable_workers.map(|worker| &worker.host).collect();
                 let replicas_per_host = spec.replicas().div_ceil(hosts.len().max(1) as u32);
@@ -361,6 +366,7 @@ impl Leader {
                     model,
                     listen,
                     previous_replicas,
+                    replaces_local_replica,
                     gpus,
                     replicas_per_host,
                     transform_shard: None,

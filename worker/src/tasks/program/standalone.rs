@@ -76,6 +76,7 @@ impl StandaloneWorkspace {
             model,
             listen: (Ipv4Addr::LOCALHOST, 0).into(),
             previous_replicas: Vec::new(),
+            replaces_local_replica: false,
             gpus: has_gpu.into(),
             replicas_per_host: 1,
             transform_shard: None,

@@ -291,8 +291,12 @@ fn trace_message(message: &CoordinatorMessage) -> String {
                     let previous_addresses =
                         serve.previous_replicas.iter().map(|address| format!(" after {address}"));
                     let previous_addresses: String = previous_addresses.collect();
+                    // Previous replicas already imply that the slot may be shared.
+                    let is_only_sharing =
+                        serve.replaces_local_replica && serve.previous_replicas.is_empty();
+                    let sharing = if is_only_sharing { " in a shared slot" } else { "" };
                     format!(
-                        "start {task} serving {}{previous_addresses}{}",
+                        "start {task} serving {}{previous_addresses}{sharing}{}",
                         serve.model.key,
                         format_gpus(resources)
                     )

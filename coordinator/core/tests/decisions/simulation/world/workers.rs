@@ -473,8 +473,7 @@ impl World {
         let others = || worker.tasks.iter().filter(|(other, _)| *other != task);
         // A replica with a new model may share the slot of one with the old model.
         let is_same_workload = |(other, _): (&TaskId, _)| other.workload == task.workload;
-        let shares_slot =
-            matches!(assignment, Assignment::Serve(_)) && others().any(is_same_workload);
+        let shares_slot = assignment.shares_slot() && others().any(is_same_workload);
         let needed_slots = match shares_slot {
             true => count_slots_after_updates(others(), &task.workload),
             false => others().count() + 1,
@@ -540,8 +539,8 @@ impl World {
     }
 }
 
-/// Counts the slots that stay taken once stopping tasks have exited, and each other endpoint that is
-/// being updated has retired the replica whose slot it shares.
+/// Counts the slots that `tasks` keep once all updates have ended. The new replica of `own_workload`
+/// is not among `tasks`: the replica that it replaces is counted instead.
 fn count_slots_after_updates<'a>(
     tasks: impl Iterator<Item = (&'a TaskId, &'a SimulatedProcess)>,
     own_workload: &Name,
@@ -553,8 +552,11 @@ fn count_slots_after_updates<'a>(
 
     let mut slots = 0;
     for (workload, processes) in processes_by_workload {
-        let is_updating =
-            processes.len() > 1 && processes.iter().any(|it| it.assignment.shares_slot());
+        let oldest_generation = processes.iter().map(|it| it.assignment.generation()).min();
+        let is_updating = processes.iter().any(|it| {
+            matches!(&it.assignment, Assignment::Serve(serve) if serve.replaces_local_replica)
+                && Some(it.assignment.generation()) > oldest_generation
+        });
         slots += processes.len() - usize::from(is_updating && workload != own_workload);
     }
     slots
