@@ -215,9 +215,9 @@ def bad_settings():
     with SeparateHosts(program, folder, 2) as cluster:
         without_java = last_line(cluster, "-e", "JAVA_HOME=/none", "true")
         assert "apt install default-jre-headless" in without_java
-        assert "Spark needs 1,536 MiB: raise --memory" in last_line(
-            cluster, "--memory=1GiB", "true"
-        )
+
+        with_little_memory = last_line(cluster, "--memory=1GiB", "true")
+        assert "Spark needs 1,536 MiB: raise --memory" in with_little_memory
 
 
 def last_line_of_spark_job(statement):

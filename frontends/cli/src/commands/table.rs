@@ -32,7 +32,7 @@ pub fn take_command_table(
             false => format!("move `{other}` into [{command}], or remove it"),
         };
         return Err(usage_error(format!(
-            "a file with [{command}] cannot have other sections: {advice}"
+            "a file with [{command}] cannot have anything outside it: {advice}"
         )));
     }
     Ok((format!("`{origin}`"), table))
