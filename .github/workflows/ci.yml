@@ -21,7 +21,7 @@ defaults:
 
 env:
   # The oldest Rust that Cargo.toml allows.
-  RUST: "1.95"
+  RUST: "1.100"
   # The glibc of RHEL 8, the oldest that the packages support.
   GLIBC: "2.28"
 

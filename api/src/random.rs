@@ -1,6 +1,6 @@
 //! Random numbers from the operating system, for secrets and unique ids.
 
-use rustls::crypto::ring;
+use api_tls::crypto_provider;
 
 use crate::hex::hex;
 
@@ -15,14 +15,14 @@ pub const SECRET_BYTES: usize = 32;
 /// Returns `N` random bytes as hexadecimal digits.
 pub fn random_hex<const N: usize>() -> Result<String, RandomError> {
     let mut bytes = [0_u8; N];
-    ring::default_provider().secure_random.fill(&mut bytes).map_err(|_| RandomError)?;
+    crypto_provider().secure_random.fill(&mut bytes).map_err(|_| RandomError)?;
     Ok(hex(bytes))
 }
 
 /// Returns a random number.
 pub fn random_u64() -> Result<u64, RandomError> {
     let mut bytes = [0_u8; 8];
-    ring::default_provider().secure_random.fill(&mut bytes).map_err(|_| RandomError)?;
+    crypto_provider().secure_random.fill(&mut bytes).map_err(|_| RandomError)?;
     Ok(u64::from_le_bytes(bytes))
 }
 

@@ -273,8 +273,7 @@ impl Coordinator {
             return Err(CoordinatorError::Token);
         }
 
-        // An error means that the process has already chosen a provider, which is fine.
-        let _ = rustls::crypto::ring::default_provider().install_default();
+        api::protocol::tls::install_crypto_provider();
         let (listener, address) = bind(&config, listener)?;
         let uri = config.store_uri();
         let store_error =

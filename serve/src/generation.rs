@@ -1,8 +1,6 @@
 //! Runs text generation, and sends the response at once or as a stream. Each API format parses its
 //! body into a [`GenerationRequest`].
 
-use std::convert::Infallible;
-
 use algorithms::{
     Completion, GenerateInput, InferenceRequest, InferenceResponse as Prediction, RequestError,
 };
@@ -183,10 +181,10 @@ pub(crate) fn streaming_response(
     });
 
     if framing == StreamFraming::Lines {
-        let body = Body::from_stream(documents.map(|line| Ok::<_, Infallible>(line + "\n")));
+        let body = Body::from_stream(documents.map(|line| Ok::<_, !>(line + "\n")));
         (headers, [(header::CONTENT_TYPE, "application/jsonlines")], body).into_response()
     } else {
-        let events = documents.map(|data| Ok::<_, Infallible>(Event::default().data(data)));
+        let events = documents.map(|data| Ok::<_, !>(Event::default().data(data)));
         (headers, Sse::new(events)).into_response()
     }
 }

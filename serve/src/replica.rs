@@ -200,7 +200,7 @@ async fn serve(control: &ControlSocket, order: RankOrder) -> Result<(), ServeErr
         while let Some(activity) = progress_receiver.recv().await {
             let _ = control.report(&RankReport::Busy { activity });
         }
-        std::future::pending::<std::convert::Infallible>().await
+        std::future::pending::<!>().await
     };
 
     let startup = async {

@@ -6,8 +6,6 @@
 //! - An image or plain text: a single request.
 //! - A multipart form: any of these as files.
 
-use std::convert::Infallible;
-
 use algorithms::{AdapterSelection, GenerateInput, ImageInput, InferenceRequest, Prompt};
 use axum::body::Bytes;
 use futures::{FutureExt, future, stream};
@@ -115,7 +113,7 @@ fn parse_multipart(
 ) -> Result<Vec<(String, String, Bytes)>, String> {
     let form_error = |error: multer::Error| format!("the form cannot be read: {error}");
     let boundary = multer::parse_boundary(content_type).map_err(form_error)?;
-    let body = Ok::<_, Infallible>(Bytes::copy_from_slice(body));
+    let body = Ok::<_, !>(Bytes::copy_from_slice(body));
     let mut form = Multipart::new(stream::once(future::ready(body)), boundary);
 
     let files = async {

@@ -137,7 +137,7 @@ pub(crate) fn settings_error(location: &StoreLocation, error: &object_store::Err
 pub(crate) fn install_crypto() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
-        let _ = rustls::crypto::ring::default_provider().install_default();
+        api::protocol::tls::install_crypto_provider();
     });
 }
 

@@ -32,7 +32,7 @@ impl AppClient {
         let tls = TlsSection { ca, certificate, key };
         let token = read_token(&token).expect("a token");
 
-        let _ = rustls::crypto::ring::default_provider().install_default();
+        api::protocol::tls::install_crypto_provider();
         let runtime = tokio::runtime::Runtime::new().expect("a runtime");
         let client = runtime.block_on(ClusterClient::connect(&coordinator_addresses, &tls, token));
         Self(runtime, client.expect("connected").as_user("olga"))

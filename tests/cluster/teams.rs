@@ -56,7 +56,7 @@ fn execute_with_same_request_id(
     let tls = serde_json::from_value(client_config["tls"].clone()).expect("[tls]");
     let key = fs::read_to_string(login_dir.join("login.key")).expect("a key");
 
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    api::protocol::tls::install_crypto_provider();
     tokio::runtime::Runtime::new().expect("a runtime").block_on(async {
         let channel = api::protocol::connect::endpoint(&address, &tls).expect("TLS").connect_lazy();
         let mut rpc = pb::cluster_client::ClusterClient::new(channel);

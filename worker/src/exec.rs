@@ -36,7 +36,6 @@ mod user;
 pub(crate) mod warm;
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::ffi::OsString;
 use std::fs::File;
 use std::io::{self, Write};
@@ -287,7 +286,7 @@ impl Executor {
 /// the `api` crate.
 trait ExecSteps {
     fn write_marker(&self, marker: SetupMarker);
-    fn start(&self) -> Result<Infallible, ExecError>;
+    fn start(&self) -> Result<!, ExecError>;
     fn fetch(&self) -> Result<FetchedInputs, ExecError>;
     fn read_original_packages(&self) -> Option<PackageVersions>;
     fn prepare_command(
@@ -304,7 +303,7 @@ impl ExecSteps for ExecPlan {
         }
     }
 
-    fn start(&self) -> Result<Infallible, ExecError> {
+    fn start(&self) -> Result<!, ExecError> {
         let mut inputs = self.fetched_inputs.clone().map_or_else(|| self.fetch(), Ok)?;
         if let Some(confinement) = &self.confinement {
             return confinement.exec_second_stage(self, inputs).map_err(ExecError::Confinement);

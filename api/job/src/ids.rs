@@ -69,20 +69,24 @@ counter!(
     /// Identifies one set of a workload's processes. The generation increases whenever that set
     /// changes, as on a restart. All messages and files from the processes carry their generation,
     /// so that those from an older generation can be rejected.
-    Generation(u64), "g"
+    Generation(u64),
+    "g"
 );
 counter!(
     /// Number of a process within a job, from 0.
-    Rank(u32), "r"
+    Rank(u32),
+    "r"
 );
 counter!(
     /// Number of completed optimiser steps.
-    Step(u64), "s"
+    Step(u64),
+    "s"
 );
 counter!(
     /// The id of a coordinator. The id is never 0, and is not reused if the coordinator loses its
     /// data.
-    NodeId(u64), "n"
+    NodeId(u64),
+    "n"
 );
 
 /// The name of a job, model, endpoint or worker.

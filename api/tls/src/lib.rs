@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{ResolvesClientCert, WebPkiServerVerifier, verify_server_name};
-use rustls::crypto::ring;
+use rustls::crypto::{CryptoProvider, ring};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
@@ -38,6 +38,21 @@ pub const CERTIFICATE_NAME: &str = "cohort";
 pub const WORKER_CERTIFICATE_NAME: &str = "cohort-worker";
 /// Larger files are not PEM files.
 const MAX_PEM_BYTES: u64 = 1 << 20;
+
+/// Returns the cryptography that all connections use.
+#[expect(
+    deprecated,
+    reason = "ring has no post-quantum key exchange, but the alternative compiles all of AWS-LC"
+)]
+pub fn crypto_provider() -> CryptoProvider {
+    ring::default_provider()
+}
+
+/// Makes [`crypto_provider`] the process's default, which HTTP clients need before their first use.
+pub fn install_crypto_provider() {
+    // An error only means that the process already has a provider.
+    let _ = crypto_provider().install_default();
+}
 
 /// An error loading or validating the TLS files.
 #[derive(Debug, thiserror::Error)]
@@ -82,7 +97,7 @@ impl TlsSnapshot {
 
     fn parse(ca: &[u8], identity: Option<(&[u8], &[u8])>) -> Result<Arc<Self>, TlsError> {
         let mut authorities = RootCertStore::empty();
-        let provider = ring::default_provider();
+        let provider = crypto_provider();
         for authority in parse_certificates("tls.ca", ca)? {
             authorities.add(authority).map_err(identity_error)?;
         }
@@ -134,7 +149,7 @@ impl Certificates {
 
     /// Returns a client config for mutual TLS with other hosts in the cluster.
     pub fn client_config(&self) -> Result<ClientConfig, TlsError> {
-        Ok(ClientConfig::builder_with_provider(ring::default_provider().into())
+        Ok(ClientConfig::builder_with_provider(crypto_provider().into())
             .with_protocol_versions(&[&rustls::version::TLS13])
             .map_err(identity_error)?
             // This delegates to the standard verifier, with the current CAs.
@@ -156,7 +171,7 @@ impl Certificates {
 
     /// Returns a server config that rejects callers without a certificate from the cluster's CA.
     pub fn server_config(&self) -> Result<ServerConfig, TlsError> {
-        let mut config = ServerConfig::builder_with_provider(ring::default_provider().into())
+        let mut config = ServerConfig::builder_with_provider(crypto_provider().into())
             .with_protocol_versions(&[&rustls::version::TLS13])
             .map_err(identity_error)?
             .with_client_cert_verifier(Arc::new(self.clone()))
@@ -174,7 +189,7 @@ impl Certificates {
 
     /// Returns a server config that does not ask for client certificates.
     pub fn public_server_config(&self) -> Result<ServerConfig, TlsError> {
-        Ok(ServerConfig::builder_with_provider(ring::default_provider().into())
+        Ok(ServerConfig::builder_with_provider(crypto_provider().into())
             .with_safe_default_protocol_versions()
             .map_err(identity_error)?
             .with_no_client_auth()

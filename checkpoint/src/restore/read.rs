@@ -287,9 +287,8 @@ impl FetchedBatch {
         for (offset, _) in runs.iter() {
             let start = offset * CHECKSUM_BYTES;
             let end = (offset + runs.length) * CHECKSUM_BYTES;
-            for checksum in bytes.get(start as usize..end as usize)?.chunks_exact(4) {
-                expected.push(u32::from_le_bytes(checksum.try_into().ok()?));
-            }
+            let (checksums, _) = bytes.get(start as usize..end as usize)?.as_chunks();
+            expected.extend(checksums.iter().copied().map(u32::from_le_bytes));
         }
         Some(expected)
     }

@@ -43,7 +43,7 @@ fn writer() {
     let no_references = ShardReferences::default();
 
     println!("\nsaving");
-    for step in 1.. {
+    for step in 1..u64::MAX {
         saver.stage(Step(step), &state.tensor_refs()).expect("stages");
         let shard = saver.wait_shard(Step(step)).expect("written");
         saver.commit(Step(step), vec![shard], manifest_info());

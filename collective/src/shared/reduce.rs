@@ -263,6 +263,10 @@ impl SharedMemory {
         let mut parts: Vec<&[T]> = Vec::with_capacity(sums.partial_counts.iter().sum());
         for (rank, count) in sums.partial_counts.iter().enumerate() {
             let window = self.segment.data_window(rank, parity).cast::<T>();
+            #[expect(
+                clippy::needless_range_loop,
+                reason = "other ranks' partials are in their windows"
+            )]
             for index in 0..*count {
                 // SAFETY: a lone rank reads the caller's partials. Otherwise the range lies in the
                 // window of a rank that has staged this round and will not write to it until all
@@ -345,6 +349,10 @@ impl SharedMemory {
             let parity = self.round_parity();
             let mut parts: Vec<&[T]> = Vec::with_capacity(partial_counts.iter().sum());
             for (rank, count) in partial_counts.iter().enumerate() {
+                #[expect(
+                    clippy::needless_range_loop,
+                    reason = "other ranks' partials are in their windows"
+                )]
                 for index in 0..*count {
                     // SAFETY: this rank's own piece, which nobody has written to yet, or the slot
                     // for this rank in a window that its owner does not write to until this rank

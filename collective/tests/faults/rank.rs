@@ -1,7 +1,6 @@
 //! The code that runs inside each rank's process.
 
 use std::collections::VecDeque;
-use std::convert::Infallible;
 use std::io::{Write, stdin, stdout};
 use std::sync::mpsc::{self, Receiver};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -196,7 +195,7 @@ fn repeat_operation(
 ) -> CallFailure {
     let mut rng = Random::new(case.seed);
     let started_at = monotonic_now();
-    let mut calls = || -> Result<Infallible, CollectiveError> {
+    let mut calls = || -> Result<!, CollectiveError> {
         let mut random_call = || TestCall::generate(case.operation, case.world_size, &mut rng);
         random_call().run_collectively(&mut group, buffers)?;
         send_report(&RankReport::Running);
@@ -223,7 +222,7 @@ fn repeat_queued(group: ProcessGroup, case: &FaultCase) -> CallFailure {
     let started_at = monotonic_now();
     let mut pending_calls: VecDeque<_> =
         (0..QUEUE_DEPTH).map(|_| submit(CallBuffers::new())).collect();
-    let mut calls = || -> Result<Infallible, CollectiveError> {
+    let mut calls = || -> Result<!, CollectiveError> {
         let mut complete_next = || {
             let pending_call =
                 pending_calls.pop_front().expect("each that ends is followed by another");

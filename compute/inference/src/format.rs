@@ -229,7 +229,7 @@ fn decode_q4_q5_k_block(block: &[u8], values: &mut Vec<f32>) {
     let (packed_scales, rest) = block[4..].split_at(12);
     let (high_bits, nibbles) = rest.split_at(rest.len() - 128);
 
-    for (pair, nibbles) in nibbles.chunks_exact(32).enumerate() {
+    for (pair, nibbles) in nibbles.as_chunks::<32>().0.iter().enumerate() {
         for (index, low) in unpack_nibbles(nibbles).enumerate() {
             let group = 2 * pair + index / 32;
             let (group_scale, group_min) = match group {

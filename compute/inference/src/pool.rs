@@ -140,7 +140,7 @@ impl PoolState {
     /// Runs tasks until none is left to claim.
     fn run_tasks(&self) {
         while let Ok(remaining) =
-            self.unclaimed_tasks.fetch_update(SeqCst, SeqCst, |remaining| remaining.checked_sub(1))
+            self.unclaimed_tasks.try_update(SeqCst, SeqCst, |remaining| remaining.checked_sub(1))
         {
             // SAFETY: the region was stored before its tasks could be claimed, and its caller waits
             // until the claimed task is counted as finished below.

@@ -130,9 +130,10 @@ impl FusedOp<1> for CrossEntropy {
         let global_sums = global_sums.read();
 
         // Each row is [sum of exponentials, target logit minus the maximum].
-        let loss = |row: &[f32]| libm::log(row[0].into()) - f64::from(row[1]);
+        let loss = |row: &[f32; 2]| libm::log(row[0].into()) - f64::from(row[1]);
         let microbatches = global_sums.chunks(self.stack.part_len(global_sums.len()));
-        let losses = microbatches.map(|rows| rows.chunks_exact(2).map(loss).sum::<f64>() as f32);
+        let losses =
+            microbatches.map(|rows| rows.as_chunks().0.iter().map(loss).sum::<f64>() as f32);
         let exp_sums = global_sums.iter().step_by(2).copied().collect();
         (from_vec(losses.collect(), &[self.stack.microbatches()]), (logits.clone(), exp_sums))
     }

@@ -6,7 +6,6 @@
 //! overwrite its successor's checkpoint.
 
 use std::collections::{BTreeMap, HashSet};
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -49,7 +48,7 @@ pub(crate) struct Flusher {
 }
 
 impl Flusher {
-    pub(crate) async fn run(mut self) -> Result<Infallible> {
+    pub(crate) async fn run(mut self) -> Result<!> {
         let session = Arc::clone(&self.session);
         loop {
             let oldest_batch = lock(&session.tail).batches.front().cloned();

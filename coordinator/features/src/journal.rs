@@ -158,8 +158,7 @@ pub(crate) fn encode_object(content: &impl Encode) -> Vec<u8> {
 fn decode_object<T: Decode<()>>(bytes: &[u8]) -> Option<T> {
     let (checksum, content) = bytes.strip_prefix(MAGIC)?.split_first_chunk::<32>()?;
     let checksum_matches = blake3::hash(content).as_bytes() == checksum;
-    from_bincode::<(String, T)>(Some(content).filter(|_| checksum_matches)?)
-        .map(|(_, content)| content)
+    from_bincode::<(String, T)>(checksum_matches.then_some(content)?).map(|(_, content)| content)
 }
 
 /// A feature group's folder in the object store.

@@ -2,7 +2,6 @@
 //! online store.
 
 use std::collections::{HashMap, HashSet};
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -50,7 +49,7 @@ struct JobBatch {
 }
 
 impl JournalWriter {
-    pub(crate) async fn run(mut self) -> Result<Infallible> {
+    pub(crate) async fn run(mut self) -> Result<!> {
         sleep_until(self.writable_at).await;
         let session = Arc::clone(&self.session);
         loop {

@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use api::NodeId;
 use protobuf::Message as _;
 use raft::eraftpb::{ConfState, SnapshotMetadata};
-use redb::{Database, ReadableDatabase, TableDefinition};
+use redb::{Database, ReadableDatabase, ReadableTable, TableDefinition};
 
 use super::options::RaftOptions;
 use super::upgrade;

@@ -331,7 +331,7 @@ impl LogStore {
 
     fn read_snapshot(&self) -> Result<Snapshot, redb::Error> {
         let transaction = self.folder.database.begin_read()?;
-        let snapshot_data = transaction.open_table(SNAPSHOT)?.get(SNAPSHOT_ROW)?;
+        let snapshot_data = transaction.open_table(SNAPSHOT)?.get_owned(SNAPSHOT_ROW)?;
         let snapshot_data =
             snapshot_data.ok_or_else(|| corruption_error(KEY_SNAPSHOT, &"its data is missing"))?;
 
@@ -488,7 +488,7 @@ fn load_cache(database: &redb::Database) -> Result<(LogCache, Option<Vec<u8>>), 
     let snapshot_data = match snapshot.index {
         0 => None,
         _ => {
-            let snapshot_data = transaction.open_table(SNAPSHOT)?.get(SNAPSHOT_ROW)?;
+            let snapshot_data = transaction.open_table(SNAPSHOT)?.get_owned(SNAPSHOT_ROW)?;
             let snapshot_data = snapshot_data
                 .ok_or_else(|| corruption_error(KEY_SNAPSHOT, &"its data is missing"))?;
             Some(snapshot_data.value().to_vec())

@@ -75,7 +75,7 @@ fn open_in_memory(path: &Path) -> Result<(Database, u64), RaftFolderError> {
     let memory = read_file(&file).map_err(io_error("read", &file))?;
     let open = || -> Result<_, redb::Error> {
         let in_memory_copy = database_builder().create_with_backend(memory)?;
-        let value = in_memory_copy.begin_read()?.open_table(META)?.get(KEY_FORMAT)?;
+        let value = in_memory_copy.begin_read()?.open_table(META)?.get_owned(KEY_FORMAT)?;
         let format = decode_u64(KEY_FORMAT, value.as_ref().map(|found| found.value()))?;
         Ok((in_memory_copy, format))
     };

@@ -1,7 +1,6 @@
 //! Shows the progress of a job until it ends: as JSON events with --json, as a progress bar on a
 //! terminal, and otherwise as lines of text.
 
-use std::convert::Infallible;
 use std::io::IsTerminal;
 use std::time::{Duration, Instant};
 
@@ -148,7 +147,7 @@ async fn show_job_events(
 /// Prints at most one line per [`LINE_INTERVAL`]. The latest line is delayed but never dropped,
 /// because it may explain a long wait. Sending an empty line cancels the line that is waiting to be
 /// printed.
-async fn print_throttled(mut lines: watch::Receiver<String>) -> Infallible {
+async fn print_throttled(mut lines: watch::Receiver<String>) -> ! {
     while lines.changed().await.is_ok() {
         let line = lines.borrow_and_update().clone();
         if !line.is_empty() {
@@ -269,7 +268,7 @@ pub async fn report_wait_reasons(
     kind: &str,
     id: &str,
     json: bool,
-) -> Infallible {
+) -> ! {
     tokio::select! {
         never = print_queue_reasons(client, bar, kind, id, json) => never,
         never = waiting::print_setup_steps(client, bar, kind, id), if !json => never,
@@ -282,7 +281,7 @@ async fn print_queue_reasons(
     kind: &str,
     id: &str,
     json: bool,
-) -> Infallible {
+) -> ! {
     let mut last_message = String::new();
     loop {
         let wait_reasons = poll_wait_reasons(client).await.unwrap_or_default();

@@ -58,7 +58,7 @@ const OPTIONAL_BOOL_FLAGS: [&str; 2] = ["--administrator", "--require-approval"]
 fn main() -> ExitCode {
     python::register_files(include!(concat!(env!("OUT_DIR"), "/python.rs")));
     // Must come before any use of TLS.
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    api::protocol::tls::install_crypto_provider();
     raise_file_limit();
 
     let parse_result = spelling::parse_command_line(std::env::args_os().collect());

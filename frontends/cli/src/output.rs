@@ -152,7 +152,7 @@ pub fn print_list_with_projects<'a, T: Serialize>(
 /// Prints rows in aligned columns.
 pub fn print_rows(table_rows: Vec<Vec<String>>) {
     let mut table = Table::new();
-    table.load_preset(NOTHING);
+    table.load_style(NOTHING);
     table.add_rows(
         table_rows.iter().map(|row| row.iter().map(|text| sanitize(text)).collect::<Vec<_>>()),
     );

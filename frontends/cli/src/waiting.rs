@@ -1,7 +1,6 @@
 //! Tells the user what a command is waiting for, so that a long wait does not look like a hang.
 
 use std::collections::BTreeSet;
-use std::convert::Infallible;
 use std::time::Duration;
 
 use api::pb::LogsRequest;
@@ -49,7 +48,7 @@ pub async fn print_setup_steps(
     bar: &ProgressBar,
     kind: &str,
     id: &str,
-) -> Infallible {
+) -> ! {
     let since_ms = api::now_ms().saturating_sub(LOOK_BACK_MS);
     let mut printed_steps = BTreeSet::new();
     loop {

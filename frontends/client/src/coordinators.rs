@@ -83,8 +83,7 @@ impl CoordinatorPool {
             return Err(ClientError::NoAddress);
         }
 
-        // Ignore the error, which only means that the process already has a provider.
-        let _ = rustls::crypto::ring::default_provider().install_default();
+        api::protocol::tls::install_crypto_provider();
         token_metadata(&keys.current_token()).ok_or_else(|| {
             ClientError::Denied("the cluster token is not one line of printable ASCII".into())
         })?;

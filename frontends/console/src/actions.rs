@@ -19,7 +19,7 @@ use coordinator_core::kinds::notebook::Notebook;
 use coordinator_core::kinds::team::{self, ApiKey, Project, User};
 use coordinator_core::kinds::{Kind, RecordOf};
 use coordinator_core::permissions::AccessRequest;
-use maud::{Markup, html};
+use maud::{Html, html};
 use requests::endpoint::deploy_edit;
 use serde::de::IgnoredAny;
 
@@ -28,12 +28,7 @@ use crate::page::{Page, PageError, Result, TEAM_PATH, find_kind};
 use crate::parts::{self, encode_segment, record_path};
 
 /// Renders links to the actions available for a record in this phase, if the user may change it.
-pub(crate) fn action_buttons(
-    context: &RequestContext,
-    kind: &str,
-    id: &str,
-    phase: Phase,
-) -> Markup {
+pub(crate) fn action_buttons(context: &RequestContext, kind: &str, id: &str, phase: Phase) -> Html {
     let is_workload = WorkloadSpec::KINDS.contains(&kind);
     let is_stoppable = is_workload || kinds::by_name(kind).is_some_and(|kind| kind.is_reconciled());
     let is_unfinished = !phase.is_terminal();

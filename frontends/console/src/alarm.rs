@@ -7,7 +7,7 @@ use axum::extract::Path;
 use client::statistics::PeriodSeries;
 use client::{ClientError, ListEntry};
 use coordinator_core::kinds::alarm::{Alarm, AlarmRecord, AlarmState, Metric};
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde_json::{Value, json};
 
 use crate::context::RequestContext;
@@ -18,7 +18,7 @@ use crate::parts::{self, card, encode_segment, record_path};
 const MIN_CHART_PERIODS: u32 = 60;
 
 /// Renders the badge for an alarm state, given its name.
-pub(crate) fn state_badge(state: &str) -> Markup {
+pub(crate) fn state_badge(state: &str) -> Html {
     let styles = [(AlarmState::Ok, "succeeded", "ok"), (AlarmState::Alarm, "failed", "alarm")];
     let style = styles.iter().find(|(candidate, ..)| candidate.to_string() == state);
     let (css_class, text) = style.map_or(("stopped", "not enough data"), |it| (it.1, it.2));

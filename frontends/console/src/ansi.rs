@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use api::terminal::{OutputSegment, split_segments};
-use maud::{Markup, html};
+use maud::{Html, html};
 use regex::Regex;
 
 /// CSS class names for the eight terminal colours. Each has one shade per theme, so bright variants
@@ -119,7 +119,7 @@ fn parse_styled_line(line: &str) -> (String, Vec<(Range<usize>, TextStyle)>) {
 }
 
 /// Renders one line, highlighting the matches of `search`.
-pub(crate) fn render_line(raw_line: &str, search: Option<&Regex>) -> Markup {
+pub(crate) fn render_line(raw_line: &str, search: Option<&Regex>) -> Html {
     let (text, spans) = parse_styled_line(raw_line);
     let matches = search.iter().flat_map(|regex| regex.find_iter(&text)).map(|it| it.range());
     let matches: Vec<_> = matches.filter(|range| !range.is_empty()).collect();

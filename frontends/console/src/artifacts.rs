@@ -15,7 +15,7 @@ use axum::response::{AppendHeaders, IntoResponse, Response};
 use client::ListEntry;
 use futures::TryStreamExt;
 use history::artifacts::{ArtifactError, ArtifactStore, download_headers};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use crate::actions;
 use crate::context::{FormFields, RequestContext};
@@ -97,7 +97,7 @@ pub(crate) async fn file_browser(
     context: &RequestContext,
     kind: &str,
     id: &str,
-) -> Result<Option<Markup>> {
+) -> Result<Option<Html>> {
     let artifacts = open_artifacts(context, kind, id).await?;
     let selected_file = context.query.get("file");
     let parent = selected_file.map(|path| path.rsplit_once('/').map_or("", |(folder, _)| folder));
@@ -177,11 +177,7 @@ pub(crate) async fn fill_page(
     Ok(())
 }
 
-async fn render_preview(
-    artifacts: &ArtifactStore,
-    path: &str,
-    download_url: &str,
-) -> Result<Markup> {
+async fn render_preview(artifacts: &ArtifactStore, path: &str, download_url: &str) -> Result<Html> {
     let file = artifacts.open(path).await?;
     let size = display::format_bytes(file.bytes);
     if image_content_type(path).is_some() && (1..=MAX_IMAGE_PREVIEW_BYTES).contains(&file.bytes) {

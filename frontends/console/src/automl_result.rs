@@ -15,7 +15,7 @@ use coordinator_core::kinds::pipeline::{
     PipelineDefinition, PipelineRunSpec, StepAction, StepNode, StepState, to_plain_string,
 };
 use coordinator_core::kinds::run::Run;
-use maud::{Markup, html};
+use maud::{Html, html};
 use python::automl::{ALGORITHM, FLOW_FILE, MODULE, REPORT_FILE};
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -203,7 +203,7 @@ impl AutoMlReport {
 }
 
 impl QualityCheck {
-    fn render(&self) -> Markup {
+    fn render(&self) -> Html {
         let headline = match (self.passed, self.verdict.as_str()) {
             (true, "tie") => "The model ties with the baseline, which passes the check: ",
             (true, _) => "The model passed its check: ",
@@ -280,7 +280,7 @@ impl AutoMlResult {
     }
 
     /// Renders the headline scores and warnings for the top of a page.
-    pub(crate) fn render_summary(&self) -> Markup {
+    pub(crate) fn render_summary(&self) -> Html {
         let report = &self.report;
         let metric = &report.metric;
         let rows = |split: &str, sample_rows: Option<u64>| {
@@ -338,7 +338,7 @@ impl AutoMlResult {
 
     /// Renders the remaining scores, the candidates and the flow. `flow_name` names the flow in the
     /// editor.
-    pub(crate) fn render_details(&self, context: &RequestContext, flow_name: &str) -> Markup {
+    pub(crate) fn render_details(&self, context: &RequestContext, flow_name: &str) -> Html {
         let AutoMlReport { metric, baseline, candidates, notes, test, validation, .. } =
             &self.report;
         let primary_scores = if test.is_empty() { validation } else { test };
@@ -418,7 +418,7 @@ impl AutoMlResult {
 /// The section above a pipeline run's steps.
 #[derive(Default)]
 pub(crate) struct PipelineSummary {
-    pub(crate) markup: Markup,
+    pub(crate) markup: Html,
     /// The report's warnings, which the section shows.
     warnings: Vec<Warning>,
 }
@@ -491,7 +491,7 @@ fn created_record_path(steps: &[StepNode], kind: &str) -> Option<String> {
 }
 
 /// Renders the job's progress, or the reason why it failed.
-fn render_progress_or_error(context: &RequestContext, run: &Run, spec: &PipelineRunSpec) -> Markup {
+fn render_progress_or_error(context: &RequestContext, run: &Run, spec: &PipelineRunSpec) -> Html {
     let log = html! { a href={ (record_path(run.kind, &run.id)) "/logs" } { "Show the log" } };
     if !run.phase.is_terminal() {
         let best_score = run
@@ -534,7 +534,7 @@ fn render_progress_or_error(context: &RequestContext, run: &Run, spec: &Pipeline
 }
 
 /// Renders a link to the training form for the same table.
-fn retrain_button(context: &RequestContext, run: &Run, spec: &PipelineRunSpec) -> Markup {
+fn retrain_button(context: &RequestContext, run: &Run, spec: &PipelineRunSpec) -> Html {
     let data = spec.parameters.get("data").and_then(Value::as_str);
     // The form accepts a single file, not a folder.
     let data = data.filter(|uri| uri.starts_with("s3://") && !uri.ends_with('/'));

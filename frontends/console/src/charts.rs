@@ -5,7 +5,7 @@ mod curves;
 mod lines;
 
 use coordinator_core::kinds::run::Run;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 pub(crate) use self::curves::get_curves;
 use crate::context::{FormFields, RequestContext};
@@ -15,7 +15,7 @@ pub(crate) const ASSETS: [&str; 5] =
     ["uPlot.min.css", "charts.css", "uPlot.iife.min.js", "plot.js", "charts.js"];
 
 /// Renders the charts section for one run.
-pub(crate) fn for_run(context: &RequestContext, run: &Run) -> Markup {
+pub(crate) fn for_run(context: &RequestContext, run: &Run) -> Html {
     for_runs(context, &FormFields::default().with("run", Some(&run.id)), html! {})
 }
 
@@ -23,8 +23,8 @@ pub(crate) fn for_run(context: &RequestContext, run: &Run) -> Markup {
 pub(crate) fn for_runs(
     context: &RequestContext,
     source: &FormFields,
-    extra_controls: Markup,
-) -> Markup {
+    extra_controls: Html,
+) -> Html {
     let query_value = |name| context.query.get(name);
     html! {
         section #charts data-keep {

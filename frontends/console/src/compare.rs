@@ -10,7 +10,7 @@ use api::format_count;
 use api::protocol::query::{MAX_PAGE_RECORDS, Query};
 use coordinator_core::kinds::run::{AttributeSection, ComparisonRow, Run, compare, is_same_value};
 use history::curves::display_order;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use crate::context::{FormFields, RequestContext};
 use crate::page::{Page, PageError, Result};
@@ -178,7 +178,7 @@ pub(crate) async fn show(context: RequestContext) -> Result<Page> {
 }
 
 /// Renders a selector for grouping by any parameter that differs.
-fn group_selector(attributes: &[ComparisonRow], selected_field: Option<&str>) -> Markup {
+fn group_selector(attributes: &[ComparisonRow], selected_field: Option<&str>) -> Html {
     let parameters =
         attributes.iter().filter(|attribute| attribute.section == AttributeSection::Parameters);
     let mut fields: Vec<String> =
@@ -209,7 +209,7 @@ fn differences_table(
     labels: &[String],
     attributes: &[ComparisonRow],
     fields: &FormFields,
-) -> Markup {
+) -> Html {
     let max_attributes = (MAX_SECTION_CELLS / runs.len().max(1)).max(MIN_SECTION_ATTRIBUTES);
     let all_sections = attributes.chunk_by(|a, b| a.section == b.section);
     let sections: Vec<&[ComparisonRow]> = all_sections

@@ -11,7 +11,7 @@ use axum::body::Body;
 use axum::http::header;
 use axum::response::{AppendHeaders, IntoResponse, Redirect, Response};
 use history::artifacts::download_headers;
-use maud::{Markup, html};
+use maud::{Html, html};
 use store::FolderEntry;
 
 use self::address::{DATA_PATH, DataUri};
@@ -43,7 +43,7 @@ pub(crate) async fn show(context: RequestContext) -> Result<Page> {
 }
 
 /// Renders a URI with a link for each parent folder that the user may list.
-fn breadcrumbs(context: &RequestContext, data_uri: &DataUri) -> Markup {
+fn breadcrumbs(context: &RequestContext, data_uri: &DataUri) -> Html {
     html! {
         nav.lead #trail aria-label="Folders" {
             "s3://"

@@ -23,7 +23,7 @@ use coordinator_core::kinds::alarm::Statistic::{Percentile, Sum};
 use coordinator_core::kinds::alarm::{Metric, Statistic};
 use coordinator_core::kinds::endpoint::EndpointRecord;
 use history::curves::{CurveDetail, CurveSelection, RunCurves};
-use maud::{Markup, html};
+use maud::{Html, html};
 use percent_encoding::percent_decode;
 use serde_json::{Value, json};
 use tower::ServiceExt;
@@ -190,7 +190,7 @@ pub(crate) async fn fill_page(
 }
 
 /// Renders the form for sending a test request.
-fn request_form(encoded_name: &str, extra_fields: &Markup) -> Markup {
+fn request_form(encoded_name: &str, extra_fields: &Html) -> Html {
     html! {
         section.card #try data-keep {
             h2 { "Try a request" }

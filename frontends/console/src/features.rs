@@ -7,7 +7,7 @@ use coordinator_core::kinds::Kind;
 use coordinator_core::kinds::feature_group::{
     Feature, FeatureGroup, FeatureGroupRecord, display_title,
 };
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde_json::Value;
 
 use crate::context::RequestContext;
@@ -20,7 +20,7 @@ fn format_type(feature: &Feature) -> String {
     format!("{}{}", feature.kind, if feature.collection.is_some() { "[]" } else { "" })
 }
 
-fn describe_feature(feature: &Feature) -> Markup {
+fn describe_feature(feature: &Feature) -> Html {
     html! { (feature.description) @for (key, value) in &feature.parameters { " " code { (key) "=" (value) } } }
 }
 

@@ -18,7 +18,7 @@ use coordinator_core::kinds::Kind;
 use coordinator_core::kinds::flow::Flow as FlowKind;
 use coordinator_core::permissions::AccessRequest;
 use history::artifacts::download_headers;
-use maud::{Markup, html};
+use maud::{Html, html};
 use python::flow::{FlowSection, schema};
 
 use self::edit::{FlowDraft, FlowPart};
@@ -266,7 +266,7 @@ async fn render(
 }
 
 /// Renders the list of sources and steps, with the table size after each.
-fn outline(draft: &FlowDraft, current_part: &FlowPart, preview: &FlowPreview) -> Markup {
+fn outline(draft: &FlowDraft, current_part: &FlowPart, preview: &FlowPreview) -> Html {
     let flow = &draft.flow;
     // `stage` indexes the preview's tables: 0 is the source, and N is the output of step N.
     let item = |part: FlowPart, title: &str, summary: &str, stage: Option<usize>| {
@@ -303,7 +303,7 @@ fn outline(draft: &FlowDraft, current_part: &FlowPart, preview: &FlowPreview) ->
 }
 
 /// Renders the selector that opens the form for a new step.
-fn add_step_form(draft: &FlowDraft, part: &FlowPart) -> Markup {
+fn add_step_form(draft: &FlowDraft, part: &FlowPart) -> Html {
     // On a step's page, insert after that step. Otherwise, append.
     let after = match part {
         FlowPart::Step(number) | FlowPart::NewStep(number, _) => *number,

@@ -1,7 +1,7 @@
 //! Draws a directed graph from top to bottom, for pipelines and lineage.
 
 use api::display::truncate;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 const NODE_WIDTH: f64 = 216.0;
 const NODE_HEIGHT: f64 = 50.0;
@@ -158,7 +158,7 @@ fn svg_path(route: &[usize], points: &[(f64, f64)]) -> String {
 }
 
 /// Renders the graph as SVG. The page must include `graph.css`.
-pub(crate) fn draw(label: &str, nodes: &[GraphNode], edges: &[GraphEdge]) -> Markup {
+pub(crate) fn draw(label: &str, nodes: &[GraphNode], edges: &[GraphEdge]) -> Html {
     let edges: Vec<&GraphEdge> = edges.iter().filter(|edge| edge.from != edge.to).collect();
     let pairs: Vec<_> = edges.iter().map(|edge| (edge.from, edge.to)).collect();
     let GraphLayout { points, routes, size: (width, height) } = compute_layout(nodes.len(), &pairs);

@@ -4,7 +4,7 @@ use api::records::Phase;
 use client::ListEntry;
 use coordinator_core::kinds::RecordOf;
 use coordinator_core::kinds::labeling::{Labeling, LabelingSpec, LabelingStatus};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use crate::context::RequestContext;
 use crate::logs;
@@ -59,7 +59,7 @@ pub(crate) async fn fill_page(
     Ok(())
 }
 
-fn progress_figures(spec: &LabelingSpec, status: &LabelingStatus) -> Markup {
+fn progress_figures(spec: &LabelingSpec, status: &LabelingStatus) -> Html {
     let LabelingStatus {
         items,
         human_labelled: human,

@@ -4,7 +4,7 @@ use api::records::{KIND_ENDPOINT, KIND_MODEL};
 use api::tracking::RUN_KINDS;
 use client::lineage::{Direction, Vertex};
 use coordinator_core::kinds::links::LineageNode;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use crate::context::RequestContext;
 use crate::page::{Page, PageError, Result};
@@ -19,7 +19,7 @@ fn lineage_url(kind: &str, id: &str) -> String {
 }
 
 /// Renders the link from a record's page to its lineage.
-pub(crate) fn button(kind: &str, id: &str) -> Markup {
+pub(crate) fn button(kind: &str, id: &str) -> Html {
     let has_links = RUN_KINDS.contains(&kind) || crate::look(kind).has_lineage;
     html! { @if has_links { a.button href=(lineage_url(kind, id)) { "Lineage" } } }
 }

@@ -2,7 +2,7 @@
 
 use api::protocol::filter;
 use api::protocol::query::Query;
-use maud::{Markup, Render, html};
+use maud::{Html, ToHtml, html};
 
 use crate::context::FormFields;
 use crate::page::{PageError, Result};
@@ -47,7 +47,7 @@ impl<'a> ListView<'a> {
 
     /// Renders a column heading. A click sorts by the column, and a second click reverses the
     /// order.
-    pub(crate) fn sortable_heading(self, name: impl Render, field: &str) -> Markup {
+    pub(crate) fn sortable_heading(self, name: impl ToHtml, field: &str) -> Html {
         let (next_sort, arrow) = match self.order() {
             (order, false) if order == field => (format!("-{field}"), " ↑"),
             (order, _) => (field.to_owned(), if order == field { " ↓" } else { "" }),
@@ -56,7 +56,7 @@ impl<'a> ListView<'a> {
     }
 
     /// Renders the links to the first and next pages.
-    pub(crate) fn pagination(self, next_cursor: Option<&str>) -> Markup {
+    pub(crate) fn pagination(self, next_cursor: Option<&str>) -> Html {
         let page_url = |cursor| self.fields.with("cursor", cursor).to_url(self.path);
         let is_first = self.fields.get("cursor").is_none();
         html! {

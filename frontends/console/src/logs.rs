@@ -10,10 +10,10 @@ use api::records::{InitialRank, JobStatus, KIND_WORKLOAD, ReplicasRecord};
 use api::{Name, format_count, now_ms};
 use axum::body::Body;
 use axum::extract::Path;
-use axum::response::{AppendHeaders, Html, IntoResponse, Response};
+use axum::response::{AppendHeaders, IntoResponse, Response};
 use client::{ClientError, ListEntry, Optional};
 use futures::StreamExt;
-use maud::{Markup, html};
+use maud::{Html, html};
 use regex::Regex;
 
 use self::pages::{LogCursor, LogPage, LogPager, is_gap, is_read_failure, parse_position};
@@ -121,7 +121,7 @@ pub(crate) async fn excerpt(
     id: &str,
     process: InitialRank,
     line_count: usize,
-) -> Markup {
+) -> Html {
     match ProcessFilter::from(process).pager(context, id).last_page(Some(line_count)).await {
         Err(error) => {
             html! { p.muted { "Its log cannot be read: " (parts::render_message(&error.message)) } }
@@ -226,7 +226,7 @@ pub(crate) async fn get_lines(
     context: RequestContext,
     Path(id): Path<String>,
     body: String,
-) -> Result<Html<String>> {
+) -> Result<axum::response::Html<String>> {
     let (status, filter) = load_status_and_filter(&context, &id).await?;
     let query = &context.query;
     let is_live = status
@@ -274,7 +274,7 @@ pub(crate) async fn get_lines(
             }
         }
     };
-    Ok(Html(markup.into_string()))
+    Ok(axum::response::Html(markup.into_string()))
 }
 
 fn timestamp(line: &LogLine) -> String {

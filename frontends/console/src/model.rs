@@ -12,14 +12,14 @@ use coordinator_core::kinds::endpoint::EndpointRecord;
 use coordinator_core::kinds::model::{self, Approval, Model};
 use coordinator_core::kinds::model_group::ModelGroup;
 use coordinator_core::kinds::{Kind, RecordOf};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use crate::context::{FormFields, RequestContext};
 use crate::model_status::{
     FAILED_CHECK_COLUMN, failed_check_badge, failed_check_notice, is_approval_relevant,
 };
 use crate::page::{Page, Result};
-use crate::parts::{self, card, record_path};
+use crate::parts::{self, card, is_blank, record_path};
 
 /// Maximum number of versions listed on a page.
 const MAX_VERSIONS: u32 = 30;
@@ -58,7 +58,7 @@ pub(crate) async fn fill_page(
 
     let lineage_facts = [
         ("Group", group.as_ref().map(|it| record_link(ModelGroup::NAME, &it.id))),
-        ("Aliases", Some(aliases(&version, group.as_ref())).filter(|it| !it.0.is_empty())),
+        ("Aliases", Some(aliases(&version, group.as_ref())).filter(|it| !is_blank(it))),
         ("Registered from", spec.from.as_ref().map(|from| record_link(KIND_MODEL, from))),
         (
             "Files from",
@@ -171,7 +171,7 @@ async fn versions_card(
     context: &RequestContext,
     name: &Name,
     group: Option<&GroupRecord>,
-) -> Result<Markup> {
+) -> Result<Html> {
     let query = Query::newest(KIND_MODEL, "name", name.as_str(), MAX_VERSIONS);
     let page = context.client.query::<VersionRecord>(&query).await?;
     // Check the name again, because the query compares names such as `1` and `01` as numbers.
@@ -240,21 +240,21 @@ async fn versions_card(
     ))
 }
 
-fn record_link(kind: &str, id: &str) -> Markup {
+fn record_link(kind: &str, id: &str) -> Html {
     html! { a href=(record_path(kind, id)) { (id) } }
 }
 
-fn endpoint_links(endpoints: &[&str]) -> Markup {
+fn endpoint_links(endpoints: &[&str]) -> Html {
     html! { @for (index, name) in endpoints.iter().enumerate() { @if index > 0 { ", " } (record_link(KIND_ENDPOINT, name)) } }
 }
 
-fn aliases(version: &VersionRecord, group: Option<&GroupRecord>) -> Markup {
+fn aliases(version: &VersionRecord, group: Option<&GroupRecord>) -> Html {
     let group_and_number = group.zip(model::id(version).version);
     html! { @for alias in group_and_number.iter().flat_map(|(group, number)| group.status.aliases_of(*number)) { code { "@" (alias) } " " } }
 }
 
 /// Renders an approval status, reusing the colours of the run states.
-fn approval_badge(approval: Approval) -> Markup {
+fn approval_badge(approval: Approval) -> Html {
     let class = match approval {
         Approval::Pending => "state queued",
         Approval::Approved => "state succeeded",
@@ -264,7 +264,7 @@ fn approval_badge(approval: Approval) -> Markup {
 }
 
 /// Renders Approve and Reject buttons, omitting the one that is already in effect.
-fn review_buttons(context: &RequestContext, version: &VersionRecord) -> Markup {
+fn review_buttons(context: &RequestContext, version: &VersionRecord) -> Html {
     if !context.has_role_for(api::caller::Role::Approver, KIND_MODEL, &version.id) {
         return html! {};
     }
@@ -278,7 +278,7 @@ fn review_buttons(context: &RequestContext, version: &VersionRecord) -> Markup {
 }
 
 /// Renders a rollback link, if the endpoint has served another model or is rolling one out.
-pub(crate) fn rollback_button(context: &RequestContext, endpoint: &EndpointRecord) -> Markup {
+pub(crate) fn rollback_button(context: &RequestContext, endpoint: &EndpointRecord) -> Html {
     let can_roll_back = !endpoint.status.history.is_empty() || endpoint.status.rollout().is_some();
     html! { @if can_roll_back && context.may_change(KIND_ENDPOINT, &endpoint.id) { a.button href={ (record_path(KIND_ENDPOINT, &endpoint.id)) "/rollback" } { "Roll back" } } }
 }

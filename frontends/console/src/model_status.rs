@@ -10,7 +10,7 @@ use coordinator_core::kinds::RecordOf;
 use coordinator_core::kinds::model::Model;
 use coordinator_core::kinds::model_group::ModelGroup;
 use coordinator_core::kinds::pipeline::KIND_PIPELINE_RUN;
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde_json::Value;
 
 use crate::context::RequestContext;
@@ -85,11 +85,11 @@ pub(crate) fn failed_check_of(entry: &ListEntry) -> Option<&str> {
     entry.row.columns.get(FAILED_CHECK_COLUMN).and_then(Value::as_str)
 }
 
-pub(crate) fn failed_check_badge(reason: Option<&str>) -> Markup {
+pub(crate) fn failed_check_badge(reason: Option<&str>) -> Html {
     html! { @if let Some(reason) = reason { " " span.state.warning title=(reason) { "failed its check" } } }
 }
 
-pub(crate) fn failed_check_notice(reason: Option<&str>) -> Markup {
+pub(crate) fn failed_check_notice(reason: Option<&str>) -> Html {
     html! {
         @if let Some(reason) = reason {
             p.notice.warning #failed-check { strong { "This model failed its check: " } (parts::render_message(reason)) "." }

@@ -9,13 +9,13 @@ use api::records::KIND_ENDPOINT;
 use api::spec::command::KIND_COMMAND;
 use axum::extract::Path;
 use axum::http::header;
-use axum::response::{Html, IntoResponse, Response};
+use axum::response::{IntoResponse, Response};
 use client::ListEntry;
 use coordinator_core::kinds::alarm::{Alarm, AlarmState};
 use coordinator_core::kinds::analysis::{Analysis, AnalysisOutcome, Findings, Violation};
 use coordinator_core::kinds::monitor::{Monitor, MonitorInput};
 use coordinator_core::kinds::{Kind, RecordOf};
-use maud::{Markup, html};
+use maud::{Html, html};
 use store::FileTree;
 
 use crate::annotations;
@@ -34,7 +34,7 @@ const REPORT_CONTENT_SECURITY_POLICY: &str =
 
 type AnalysisRecord = RecordOf<Analysis>;
 
-fn alarm_badge(state: AlarmState) -> Markup {
+fn alarm_badge(state: AlarmState) -> Html {
     crate::alarm::state_badge(&state.to_string())
 }
 
@@ -49,7 +49,7 @@ fn outcome_class(outcome: Option<AnalysisOutcome>) -> &'static str {
     }
 }
 
-fn outcome_badge(outcome: Option<AnalysisOutcome>) -> Markup {
+fn outcome_badge(outcome: Option<AnalysisOutcome>) -> Html {
     html! { span class={ "state " (outcome_class(outcome)) } { (outcome.map_or("running".into(), |it| it.to_string())) } }
 }
 
@@ -57,12 +57,12 @@ fn run_time_ms(run: &AnalysisRecord) -> u64 {
     run.spec.window.as_ref().map_or(run.created_ms, |window| window.time_ms)
 }
 
-fn report_link(run: &AnalysisRecord, text: &str, is_button: bool) -> Markup {
+fn report_link(run: &AnalysisRecord, text: &str, is_button: bool) -> Html {
     let has_report = run.status.findings.as_ref().is_some_and(|it| it.report.is_some());
     html! { @if has_report { a.button[is_button] href={ "/reports/" (encode_segment(&run.id)) } { (text) } } }
 }
 
-fn checks_table(title: &str, failed_checks: &[Violation]) -> Markup {
+fn checks_table(title: &str, failed_checks: &[Violation]) -> Html {
     let rows = html! {
         @for violation in failed_checks {
             tr { th scope="row" { (parts::render_truncated(&violation.name, 60)) } td { code { (violation.check) } } td.prose { (violation.description) } }
@@ -71,7 +71,7 @@ fn checks_table(title: &str, failed_checks: &[Violation]) -> Markup {
     parts::table(title, ["Of", "Check", "Finding"], rows)
 }
 
-fn violations_table(findings: &Findings) -> Markup {
+fn violations_table(findings: &Findings) -> Html {
     let omitted_count = findings.violation_count.saturating_sub(findings.violations.len() as u64);
     html! {
         (checks_table("Violations", &findings.violations))
@@ -80,13 +80,13 @@ fn violations_table(findings: &Findings) -> Markup {
 }
 
 /// Renders the number of columns that the verdict does not cover.
-fn untested_tile(findings: &Findings) -> Markup {
+fn untested_tile(findings: &Findings) -> Html {
     let columns = findings.untested.len() + findings.more_untested;
     html! { @if columns > 0 { (stat_tile("Not tested", columns, &display::truncate(&findings.untested_names(), 80))) } }
 }
 
 /// Renders the changes that raised no alarm, and the columns that were not tested.
-fn caveat_cards(findings: &Findings) -> Markup {
+fn caveat_cards(findings: &Findings) -> Html {
     let rows = html! {
         @for column in &findings.untested {
             tr { th scope="row" { (parts::render_truncated(&column.name, 60)) } td.prose { (parts::render_message(&column.reason)) } }
@@ -185,7 +185,7 @@ pub(crate) async fn fill_monitor_page(
     Ok(())
 }
 
-fn runs_table(runs: &[AnalysisRecord]) -> Markup {
+fn runs_table(runs: &[AnalysisRecord]) -> Html {
     let rows = html! {
         @for run in runs {
             tr id={ "analysis-" (run.id) } {
@@ -201,7 +201,7 @@ fn runs_table(runs: &[AnalysisRecord]) -> Markup {
 }
 
 /// Renders one coloured marker per run, oldest first.
-fn outcome_strip(runs: &[AnalysisRecord]) -> Markup {
+fn outcome_strip(runs: &[AnalysisRecord]) -> Html {
     html! {
         ol.strip aria-label="Outcomes, oldest first" {
             @for run in runs.iter().rev() {
@@ -213,7 +213,7 @@ fn outcome_strip(runs: &[AnalysisRecord]) -> Markup {
 }
 
 /// Renders each metric over time, starting with those that have had a violation.
-fn trend_charts(runs: &[AnalysisRecord]) -> Markup {
+fn trend_charts(runs: &[AnalysisRecord]) -> Html {
     // For each metric, the points as (run index, value, whether there was a violation).
     let mut curves = BTreeMap::<&str, Vec<(usize, f64, bool)>>::new();
     for (run_index, run) in runs.iter().rev().enumerate() {
@@ -241,7 +241,7 @@ fn trend_charts(runs: &[AnalysisRecord]) -> Markup {
     }
 }
 
-fn sparkline(name: &str, points: &[(usize, f64, bool)], run_count: usize) -> Markup {
+fn sparkline(name: &str, points: &[(usize, f64, bool)], run_count: usize) -> Html {
     let (low, high) =
         points.iter().fold((0_f64, 0_f64), |(low, high), it| (low.min(it.1), high.max(it.1)));
     // Map the points into the 240 x 64 view box, with a margin of 6.
@@ -316,7 +316,7 @@ pub(crate) async fn fill_analysis_page(
 }
 
 /// Renders an endpoint's monitors, for the endpoint page.
-pub(crate) async fn endpoint_monitors(context: &RequestContext, endpoint: &str) -> Result<Markup> {
+pub(crate) async fn endpoint_monitors(context: &RequestContext, endpoint: &str) -> Result<Html> {
     let filter = vec![Condition::new("endpoint", Operator::Equal, endpoint)];
     let query = Query { kinds: vec![Monitor::NAME.into()], filter, ..Query::default() };
     let monitors = context.client.query::<RecordOf<Monitor>>(&query).await?.records;
@@ -363,7 +363,10 @@ pub(crate) async fn serve_saved_html(
     };
     let page = store.get_bounded(&file.key, MAX_REPORT_BYTES).await?;
     Ok(Some(
-        ([(header::CONTENT_SECURITY_POLICY, REPORT_CONTENT_SECURITY_POLICY)], Html(page))
+        (
+            [(header::CONTENT_SECURITY_POLICY, REPORT_CONTENT_SECURITY_POLICY)],
+            axum::response::Html(page),
+        )
             .into_response(),
     ))
 }

@@ -5,7 +5,7 @@ use api::records::KIND_WORKLOAD;
 use axum::extract::Path;
 use axum::response::Response;
 use coordinator_core::kinds::run::Run;
-use maud::{Markup, html};
+use maud::{Html, html};
 use store::SAVED_OUTPUT;
 
 use crate::context::RequestContext;
@@ -21,7 +21,7 @@ fn rendered_notebook_path(spec: &WorkloadSpec) -> Option<String> {
 }
 
 /// Renders the link to the notebook on a run's page.
-pub(crate) fn button(run: &Run) -> Markup {
+pub(crate) fn button(run: &Run) -> Html {
     let runs_notebook =
         run.workload.as_ref().is_some_and(|(spec, _)| rendered_notebook_path(spec).is_some());
     html! {

@@ -16,7 +16,7 @@ use axum::extract::{Request, State};
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Redirect, Response};
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
-use maud::{Markup, html};
+use maud::{Html, html};
 use ring::digest::{SHA256, digest};
 
 use self::id_token::ExpectedClaims;
@@ -33,7 +33,7 @@ const ATTEMPT_COOKIE_SUFFIX: &str = "-openid";
 const ATTEMPT_SECONDS: u64 = 900;
 
 /// Renders the sign-in button, if a provider is configured.
-pub(crate) fn sign_in_button(options: &ConsoleOptions) -> Markup {
+pub(crate) fn sign_in_button(options: &ConsoleOptions) -> Html {
     let issuer = &options.openid.issuer;
     let console_url = options.openid.console_url.trim_end_matches('/');
     html! {

@@ -7,7 +7,7 @@ use api::spec::command::KIND_COMMAND;
 use client::ListEntry;
 use coordinator_core::kinds::RecordOf;
 use coordinator_core::kinds::optimization::{Optimization, OptimizationSpec, OptimizationStatus};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use crate::context::RequestContext;
 use crate::logs;
@@ -40,7 +40,7 @@ pub(crate) async fn fill_page(
     Ok(())
 }
 
-fn render_summary(spec: &OptimizationSpec, status: &OptimizationStatus) -> Markup {
+fn render_summary(spec: &OptimizationSpec, status: &OptimizationStatus) -> Html {
     let metric = |name: &str| status.metrics.get(name).copied();
     let requirements = spec.criteria;
     let percent =
@@ -61,7 +61,7 @@ fn render_summary(spec: &OptimizationSpec, status: &OptimizationStatus) -> Marku
     }
 }
 
-fn render_comparison(status: &OptimizationStatus) -> Markup {
+fn render_comparison(status: &OptimizationStatus) -> Html {
     html! {
         .pairs {
             @for (metric_name, old, new) in status.metric_comparisons() {
@@ -80,7 +80,7 @@ fn render_comparison(status: &OptimizationStatus) -> Markup {
     }
 }
 
-fn render_model_locations(spec: &OptimizationSpec, status: &OptimizationStatus) -> Markup {
+fn render_model_locations(spec: &OptimizationSpec, status: &OptimizationStatus) -> Html {
     let version_link = |id: &str| html! { a href=(record_path(KIND_MODEL, id)) { (id) } };
     let (original, result) = match &spec.compilation {
         Some(job) => {

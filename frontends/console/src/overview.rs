@@ -9,13 +9,13 @@ use api::{format_count, now_ms};
 use client::WaitReasons;
 use coordinator_core::kinds::endpoint::EndpointRecord;
 use coordinator_core::kinds::run::Run;
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 
 use crate::context::{FormFields, RequestContext};
 use crate::page::{Page, Result};
-use crate::parts::{self, card, format_duration, record_path, stat_tile};
+use crate::parts::{self, card, format_duration, is_blank, record_path, stat_tile};
 use crate::runs::HiddenRuns;
 use crate::{annotations, records};
 
@@ -63,7 +63,7 @@ impl RunGroup {
 
     /// Renders the group as a card. `filter` selects the whole group on the runs page, for the
     /// "Show all" link.
-    fn render_card(&self, title: &str, filter: Option<&str>) -> Markup {
+    fn render_card(&self, title: &str, filter: Option<&str>) -> Html {
         // The id lets a live update keep this card when another card appears above it.
         let id = title.split(' ').next().unwrap_or_default().to_lowercase();
         let time_header =
@@ -111,7 +111,7 @@ pub(crate) async fn show_overview(context: RequestContext) -> Result<Page> {
 
     let is_active = Condition::new("ended", Operator::Equal, Value::Null);
     let mut tuning_jobs = records::render_tuning_jobs(&context, Some(is_active)).await?;
-    if tuning_jobs.0.is_empty() {
+    if is_blank(&tuning_jobs) {
         tuning_jobs = records::render_tuning_jobs(&context, Some(is_recent())).await?;
     }
 
@@ -159,7 +159,7 @@ pub(crate) async fn show_overview(context: RequestContext) -> Result<Page> {
         read_workers(&context),
     )?;
 
-    let has_no_activity = tuning_jobs.0.is_empty()
+    let has_no_activity = is_blank(&tuning_jobs)
         && [&running_runs, &queued_runs, &failed_runs, &finished_runs]
             .iter()
             .all(|group| group.runs.is_empty());
@@ -273,7 +273,7 @@ async fn read_workers(context: &RequestContext) -> Result<Vec<WorkerView>> {
 
 /// Renders the cost of recently finished workloads. If no worker has a price, shows the running
 /// time summed over all ranks instead.
-fn render_cost(group: &RunGroup) -> Markup {
+fn render_cost(group: &RunGroup) -> Html {
     let costs = group.runs.iter().filter_map(|run| Some(run.workload.as_ref()?.1.cost.total()));
     let (amount, priced_ms, rank_ms) =
         costs.fold((0.0, 0, 0), |(amount, priced_sum, rank_sum), run_cost| {
@@ -296,7 +296,7 @@ fn render_cost(group: &RunGroup) -> Markup {
     }
 }
 
-fn render_workers(mut workers: Vec<WorkerView>) -> Markup {
+fn render_workers(mut workers: Vec<WorkerView>) -> Html {
     if workers.is_empty() {
         return html! { p.muted { (parts::render_message("No worker is connected. `cluster invite` prints how to add one.")) } };
     }

@@ -6,11 +6,11 @@ use std::str::FromStr;
 use api::ExitClass;
 use api::caller::Caller;
 use axum::http::StatusCode;
-use axum::response::{Html, IntoResponse, Response};
+use axum::response::{IntoResponse, Response};
 use client::ClientError;
 use coordinator_core::kinds;
 use gate::AccessError;
-use maud::{DOCTYPE, Markup, html};
+use maud::{DOCTYPE, Html, html};
 use store::StoreError;
 
 use crate::assets;
@@ -45,10 +45,10 @@ pub(crate) struct Page {
     /// The path of the navigation section to highlight.
     pub(crate) section: String,
     /// Markup shown next to the title, such as a state.
-    pub(crate) title_badge: Markup,
+    pub(crate) title_badge: Html,
     /// Links and buttons at the end of the title row.
-    pub(crate) actions: Markup,
-    pub(crate) body: Markup,
+    pub(crate) actions: Html,
+    pub(crate) body: Html,
     /// The arguments of the equivalent `cluster` command.
     pub(crate) command: Vec<String>,
     /// Whether the browser refreshes the page while it is visible. Only changed elements are
@@ -59,7 +59,7 @@ pub(crate) struct Page {
 }
 
 impl Page {
-    pub(crate) fn new(title: impl Into<String>, body: Markup) -> Self {
+    pub(crate) fn new(title: impl Into<String>, body: Html) -> Self {
         let (section, title_badge, actions, command, assets) = Default::default();
         Self {
             status: StatusCode::OK,
@@ -87,7 +87,7 @@ impl Page {
         }
     }
 
-    fn render_nav_bar(&self) -> Markup {
+    fn render_nav_bar(&self) -> Html {
         let has_nav_link = SECTIONS.iter().any(|(path, _)| *path == self.section);
         let current_section =
             if has_nav_link || self.section.is_empty() { &self.section } else { "/records" };
@@ -153,7 +153,7 @@ impl IntoResponse for Page {
             }
         };
 
-        (self.status, Html(page.into_string())).into_response()
+        (self.status, axum::response::Html(page.into_string())).into_response()
     }
 }
 

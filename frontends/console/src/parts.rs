@@ -7,7 +7,7 @@ use api::ignored::IgnoredSetting;
 use api::records::Phase;
 use api::tracking::RUN_KINDS;
 use client::ListEntry;
-use maud::{Markup, Render, html};
+use maud::{Html, ToHtml, html};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
 const PATH_SEGMENT_ESCAPES: &AsciiSet =
@@ -35,16 +35,16 @@ pub(crate) fn record_title(entry: &ListEntry) -> &str {
 
 /// Renders a hidden field with a random token, which lets the server recognize a form that is
 /// submitted twice.
-pub(crate) fn idempotency_field() -> Markup {
+pub(crate) fn idempotency_field() -> Html {
     html! { input type="hidden" name=(crate::context::IDEMPOTENCY_FIELD) value=[api::random::random_hex::<16>().ok()]; }
 }
 
-pub(crate) fn state_badge(phase: Phase) -> Markup {
+pub(crate) fn state_badge(phase: Phase) -> Html {
     html! { span class={ "state " (phase) } { (phase) } }
 }
 
 /// Renders a relative time. The browser adds the local time as a tooltip.
-pub(crate) fn time_ago(time_ms: u64) -> Markup {
+pub(crate) fn time_ago(time_ms: u64) -> Html {
     html! { time datetime=(timestamp(time_ms)) { (display::format_ago(time_ms)) } }
 }
 
@@ -58,7 +58,7 @@ pub(crate) fn timestamp(time_ms: u64) -> jiff::Timestamp {
 }
 
 /// Renders a cluster message, with the names and commands in backticks as code.
-pub(crate) fn render_message(text: &str) -> Markup {
+pub(crate) fn render_message(text: &str) -> Html {
     let has_paired_backticks = text.matches('`').count().is_multiple_of(2);
     html! {
         @if has_paired_backticks {
@@ -68,14 +68,14 @@ pub(crate) fn render_message(text: &str) -> Markup {
 }
 
 /// Renders the start of `text`, with more of it in a tooltip.
-pub(crate) fn render_truncated(text: &str, max_chars: usize) -> Markup {
+pub(crate) fn render_truncated(text: &str, max_chars: usize) -> Html {
     let short_text = display::truncate(text, max_chars);
     html! { @if short_text == text { (text) } @else { span title=(display::truncate(text, 1_000)) { (short_text) } } }
 }
 
 /// Works like [`render_truncated`], but rounds a number with many decimals. The tooltip has the
 /// full value.
-pub(crate) fn render_rounded(text: &str, max_chars: usize) -> Markup {
+pub(crate) fn render_rounded(text: &str, max_chars: usize) -> Html {
     let is_long = text.split_once('.').is_some_and(|(_, digits)| digits.len() > 6);
     let short_text = match text.parse::<f64>().ok().filter(|value| is_long && value.abs() < 1e6) {
         // Four decimals would leave only two significant digits of a value such as a learning rate.
@@ -87,21 +87,21 @@ pub(crate) fn render_rounded(text: &str, max_chars: usize) -> Markup {
 }
 
 /// Renders an error message about the request.
-pub(crate) fn error_notice(text: &str) -> Markup {
+pub(crate) fn error_notice(text: &str) -> Html {
     html! { p.notice.error role="alert" { (render_message(text)) } }
 }
 
 /// Renders a page section with a heading.
-pub(crate) fn card(title: &str, content: Markup) -> Markup {
+pub(crate) fn card(title: &str, content: Html) -> Html {
     html! { section.card { h2 { (title) } (content) } }
 }
 
 /// Renders a table that scrolls horizontally, by mouse or keyboard.
-pub(crate) fn table<H: Render>(
+pub(crate) fn table<H: ToHtml>(
     label: &str,
     header: impl IntoIterator<Item = H>,
-    rows: Markup,
-) -> Markup {
+    rows: Html,
+) -> Html {
     html! {
         .scroll tabindex="0" role="group" aria-label=(label) {
             table { thead { tr { @for name in header { th scope="col" { (name) } } } } tbody { (rows) } }
@@ -111,7 +111,7 @@ pub(crate) fn table<H: Render>(
 
 /// Renders a table's first rows under its column names and types. `flow.css` styles it within
 /// `#rows`.
-pub(crate) fn table_preview(columns: &[(&str, &str)], rows: &[Vec<Option<String>>]) -> Markup {
+pub(crate) fn table_preview(columns: &[(&str, &str)], rows: &[Vec<Option<String>>]) -> Html {
     const MAX_CELL_CHARS: usize = 40;
     let is_number = |index: usize| ["integer", "number"].contains(&columns[index].1);
 
@@ -132,24 +132,24 @@ pub(crate) fn table_preview(columns: &[(&str, &str)], rows: &[Vec<Option<String>
 }
 
 /// Renders name-value pairs.
-pub(crate) fn definition_list<N: Render, V: Render>(
+pub(crate) fn definition_list<N: ToHtml, V: ToHtml>(
     entries: impl IntoIterator<Item = (N, V)>,
-) -> Markup {
+) -> Html {
     html! { dl.facts { @for (name, value) in entries { div { dt { (name) } dd { (value) } } } } }
 }
 
 /// Renders a headline number with a label and a note.
-pub(crate) fn stat_tile(name: &str, value: impl Render, note: &str) -> Markup {
+pub(crate) fn stat_tile(name: &str, value: impl ToHtml, note: &str) -> Html {
     html! { .figure { span.muted { (name) } strong { (value) } small.muted { (note) } } }
 }
 
 /// Renders each message as a warning.
-pub(crate) fn warnings(messages: impl IntoIterator<Item = impl AsRef<str>>) -> Markup {
+pub(crate) fn warnings(messages: impl IntoIterator<Item = impl AsRef<str>>) -> Html {
     html! { @for message in messages { p.notice.warning { (render_message(message.as_ref())) } } }
 }
 
 /// Lists the settings of a record that have no effect. A missing protection makes it a warning.
-pub(crate) fn ignored_settings(settings: &[IgnoredSetting]) -> Markup {
+pub(crate) fn ignored_settings(settings: &[IgnoredSetting]) -> Html {
     let lacks_protection = settings.iter().any(|setting| setting.protection);
     html! {
         @if !settings.is_empty() {
@@ -166,13 +166,18 @@ pub(crate) fn ignored_settings(settings: &[IgnoredSetting]) -> Markup {
 }
 
 /// Renders the placeholder for a page with no content yet, with commands to get started.
-pub(crate) fn empty_state(title: &str, advice: &str, commands: &str) -> Markup {
+pub(crate) fn empty_state(title: &str, advice: &str, commands: &str) -> Html {
     html! { section.card.empty { h2 { (title) } p.muted { (render_message(advice)) } pre tabindex="0" { code { (commands) } } } }
 }
 
 pub(crate) fn capitalize(name: &str) -> String {
     let (first, rest) = name.split_at_checked(1).unwrap_or(("", name));
     format!("{}{}", first.to_uppercase(), rest.replace(['-', '_'], " "))
+}
+
+/// Returns whether a fragment renders as nothing.
+pub(crate) fn is_blank(fragment: &Html) -> bool {
+    fragment.clone().into_string().is_empty()
 }
 
 #[cfg(test)]

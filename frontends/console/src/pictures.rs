@@ -13,7 +13,7 @@ use axum::http::header;
 use axum::response::{IntoResponse, Response};
 use base64::Engine;
 use coordinator_core::kinds::{RecordOf, model};
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde::Deserialize;
 use serde_json::Value;
 use store::{FileTree, Store, keys};
@@ -38,7 +38,7 @@ pub(crate) async fn render_section(
     kind: &str,
     id: &str,
     model_key: &str,
-) -> Markup {
+) -> Html {
     let plot_values = match read_plots(&context.options.store, model_key).await {
         Ok(plot_values) if plot_values.is_empty() => return html! {},
         Ok(plot_values) => plot_values,
@@ -100,12 +100,12 @@ async fn read_plots(store: &Store, model_key: &str) -> Result<Vec<Value>> {
     })
 }
 
-fn render_read_error(reason: &str) -> Markup {
+fn render_read_error(reason: &str) -> Html {
     html! { p.notice.warning { "The model's visualizations cannot be read: " (truncate(reason, 300)) } }
 }
 
 /// Draws the plots. Their images are served at `path`, followed by the plot's index.
-pub(crate) fn draw_all(plot_values: Vec<Value>, path: &str) -> Markup {
+pub(crate) fn draw_all(plot_values: Vec<Value>, path: &str) -> Html {
     let count = plot_values.len();
     html! {
         section #pictures {
@@ -138,7 +138,7 @@ fn parse_plot(mut plot: Value) -> serde_json::Result<ModelChart> {
     serde_json::from_value(plot)
 }
 
-fn draw_plot(ModelChart { title, figure }: &ModelChart, image_url: &str) -> Markup {
+fn draw_plot(ModelChart { title, figure }: &ModelChart, image_url: &str) -> Html {
     let title = truncate(title, 200);
     let content = match figure {
         Figure::Confusion { labels, counts } => {
@@ -165,12 +165,12 @@ fn draw_plot(ModelChart { title, figure }: &ModelChart, image_url: &str) -> Mark
 }
 
 /// Renders a note if only the first `shown_count` items are shown.
-fn truncation_note(shown_count: usize, total: usize, noun: &str) -> Markup {
+fn truncation_note(shown_count: usize, total: usize, noun: &str) -> Html {
     html! { @if total > shown_count { p.muted { "These are the first " (shown_count) " of " (total) " " (noun) "." } } }
 }
 
 /// Renders a legend from pairs of swatch CSS classes and labels.
-fn render_legend<'a>(entries: impl IntoIterator<Item = (String, &'a str)>) -> Markup {
+fn render_legend<'a>(entries: impl IntoIterator<Item = (String, &'a str)>) -> Html {
     html! {
         ul.key { @for (classes, name) in entries { li { span class={ "swatch " (classes) } {} (parts::render_truncated(name, 40)) } } }
     }

@@ -15,7 +15,7 @@ use coordinator_core::kinds::pipeline::{
     self, CallbackResponse, KIND_PIPELINE, KIND_PIPELINE_RUN, Pipeline, PipelineCopy, PipelineRun,
     StepNode, StepState, StepStatus,
 };
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde::de::IgnoredAny;
 use serde_json::Value;
 
@@ -49,7 +49,7 @@ fn step_link(status: &StepStatus) -> Option<String> {
     status.record.as_ref().map(|record| record_path(&record.kind, &record.id))
 }
 
-fn render_graph(steps: &[StepNode], is_run: bool) -> Markup {
+fn render_graph(steps: &[StepNode], is_run: bool) -> Html {
     let to_graph_node = |StepNode { name, kind, status, elements, .. }: &StepNode| {
         // `elements` holds the per-item steps of a step that runs once for each item of a list.
         let finished_count = elements.iter().filter(|it| it.status.state.is_terminal()).count();
@@ -92,7 +92,7 @@ fn render_graph(steps: &[StepNode], is_run: bool) -> Markup {
     card("Graph", graph::draw("The steps and their order", &nodes, &edges))
 }
 
-fn render_value(value: &Value) -> Markup {
+fn render_value(value: &Value) -> Html {
     parts::render_truncated(&value.as_str().map_or_else(|| value.to_string(), str::to_owned), 200)
 }
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde_json::Value;
 
 use crate::parts;
@@ -44,7 +44,7 @@ fn rank_with_values<'a>(metrics: &BTreeMap<&'a str, f64>) -> Vec<(&'a str, f64)>
 }
 
 /// Renders a record's top quality metric as a table cell.
-pub(crate) fn render_quality_cell(fields: &BTreeMap<String, Value>) -> Markup {
+pub(crate) fn render_quality_cell(fields: &BTreeMap<String, Value>) -> Html {
     html! {
         @match rank_with_values(&metrics_of_fields(fields)).first().copied() {
             Some((name, value)) => { (api::display::format_metric(value)) " " span.muted { (parts::render_truncated(name, 32)) } },

@@ -7,7 +7,7 @@ use coordinator_core::kinds::recommendation::{
     LoadTestResult, Recommendation, RecommendationSpec, RecommendationStatus,
 };
 use history::axis::{Axis, AxisScale};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use crate::context::RequestContext;
 use crate::page::{Page, Result};
@@ -38,7 +38,7 @@ pub(crate) async fn fill_page(
     Ok(())
 }
 
-fn render_chart(spec: &RecommendationSpec, status: &RecommendationStatus) -> Markup {
+fn render_chart(spec: &RecommendationSpec, status: &RecommendationStatus) -> Html {
     // Each entry of `costs` is (test index, cost, measurements).
     let (costs, unit) = LoadTestResult::costs(&status.tests);
     if costs.is_empty() {

@@ -11,13 +11,13 @@ use axum::response::{IntoResponse, Redirect, Response};
 use client::ListEntry;
 use coordinator_core::kinds::tuning::TUNING_TAG;
 use coordinator_core::kinds::{self, KINDS, team};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use crate::annotations::{self, EXPERIMENT_TITLE_COLUMN};
 use crate::context::{FormFields, RequestContext};
 use crate::list::ListView;
 use crate::page::{self, Page, Result};
-use crate::parts::{self, capitalize, card, record_path, record_title};
+use crate::parts::{self, capitalize, card, is_blank, record_path, record_title};
 use crate::{actions, look, pictures_of};
 
 /// The query parameter that includes tuning trials in a list.
@@ -146,7 +146,7 @@ pub(crate) async fn list_records(
     } else {
         html! {}
     };
-    let has_no_records = tuning_jobs.0.is_empty()
+    let has_no_records = is_blank(&tuning_jobs)
         && fields.0.is_empty()
         && result.as_ref().is_ok_and(|(entries, _)| entries.is_empty());
 
@@ -167,10 +167,10 @@ pub(crate) async fn list_records(
                     (list.pagination(next_page.as_deref()))
                 }
             }
-            @if !tuning_jobs.0.is_empty() || hides_step_results {
+            @if !is_blank(&tuning_jobs) || hides_step_results {
                 (tuning_jobs)
                 p.muted #folded {
-                    @if !tuning_jobs.0.is_empty() { "The models of trials are listed under their tuning job. " }
+                    @if !is_blank(&tuning_jobs) { "The models of trials are listed under their tuning job. " }
                     @if hides_step_results { "The models that a pipeline has registered are listed only under their registered name. " }
                     "Filters include them. "
                     a href=(fields.select(&["sort"]).with(SHOW_TRIALS_PARAM, Some("1")).to_url(&path)) { "List them here too" }
@@ -194,7 +194,7 @@ pub(crate) async fn list_records(
 pub(crate) async fn render_tuning_jobs(
     context: &RequestContext,
     condition: Option<Condition>,
-) -> Result<Markup> {
+) -> Result<Html> {
     let kinds = vec![KIND_TUNING.to_owned()];
     let filter = Vec::from_iter(condition);
     let query =
@@ -231,7 +231,7 @@ fn column_name(column: &str) -> String {
 }
 
 /// Renders one field of a record. References to other records become links.
-fn render_cell(entry: &ListEntry, column: &str) -> Markup {
+fn render_cell(entry: &ListEntry, column: &str) -> Html {
     let value = entry.row.columns.get(column);
     let text = entry.format_field(column);
     match (column, value.and_then(|value| value.as_u64())) {
@@ -268,11 +268,7 @@ fn has_state(kind: &str) -> bool {
 }
 
 /// Renders records of one kind. If `list` is set, the column headings are sort links.
-pub(crate) fn render_table(
-    kind: &str,
-    entries: &[ListEntry],
-    list: Option<ListView<'_>>,
-) -> Markup {
+pub(crate) fn render_table(kind: &str, entries: &[ListEntry], list: Option<ListView<'_>>) -> Html {
     let mut columns = visible_columns(kind);
     columns.retain(|column| entries.iter().any(|entry| entry.row.columns.contains_key(*column)));
     if [KIND_MODEL, KIND_LOGGED_MODEL].contains(&kind) {
@@ -379,7 +375,7 @@ pub(crate) async fn show_record(
 }
 
 /// Renders a record's newest children, grouped by kind.
-async fn render_children(context: &RequestContext, entry: &ListEntry) -> Result<Markup> {
+async fn render_children(context: &RequestContext, entry: &ListEntry) -> Result<Html> {
     let kinds = match look(&entry.kind).child_kinds {
         Some([]) => return Ok(html! {}),
         Some(kinds) => kinds.iter().map(|kind| (*kind).to_owned()).collect(),

@@ -1,7 +1,7 @@
 //! Renders a model report as a self-contained HTML file with the console's styles and plots. The
 //! file needs no server and contains no scripts.
 
-use maud::{DOCTYPE, PreEscaped, html};
+use maud::{DOCTYPE, Html, html};
 
 use crate::{assets, parts, pictures};
 
@@ -31,7 +31,7 @@ impl ModelReport {
                     meta charset="utf-8";
                     meta name="viewport" content="width=device-width, initial-scale=1";
                     title { (self.title) }
-                    style { @for name in styles { (PreEscaped(assets::asset_content(name).unwrap_or_default())) } }
+                    style { @for name in styles { (Html::from_already_escaped_const(assets::asset_content(name).unwrap_or_default())) } }
                 }
                 body {
                     main {

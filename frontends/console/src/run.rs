@@ -10,7 +10,7 @@ use api::tracking::KIND_RUN;
 use api::{WorkloadSpec, display};
 use axum::extract::Path;
 use coordinator_core::kinds::run::Run;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use crate::context::RequestContext;
 use crate::page::{Page, PageError, Result};
@@ -148,7 +148,7 @@ async fn fill_artifacts_tab(context: &RequestContext, run: &Run, page: &mut Page
     Ok(())
 }
 
-fn checkpoint_table(checkpoint_records: &[CheckpointRecord]) -> Markup {
+fn checkpoint_table(checkpoint_records: &[CheckpointRecord]) -> Html {
     let rows = html! {
         @for CheckpointRecord { fact, committed_ms, damage_reason: damaged, .. } in checkpoint_records.iter().rev().take(MAX_LISTED_CHECKPOINTS) {
             tr id={ "checkpoint-" (fact.step.0) } {

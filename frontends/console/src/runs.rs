@@ -11,7 +11,7 @@ use api::protocol::query::{Condition, Operator, Query};
 use api::records::Phase;
 use api::tracking::RUN_KINDS;
 use client::{Experiment, ListEntry, WaitReasons};
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -24,7 +24,7 @@ pub(crate) use self::hidden_runs::HiddenRuns;
 use crate::context::{FormFields, RequestContext};
 use crate::list::ListView;
 use crate::page::{Page, Result, format_command_line};
-use crate::parts::{self, record_path};
+use crate::parts::{self, is_blank, record_path};
 use crate::records::SHOW_TRIALS_PARAM;
 
 const PATH: &str = "/runs";
@@ -175,7 +175,7 @@ impl RunsTable {
         })
     }
 
-    fn render_name_cell(&self, row: &RunRow) -> Markup {
+    fn render_name_cell(&self, row: &RunRow) -> Html {
         let link = |row: &RunRow, max_chars| html! { a href=(record_path(row.text("kind"), row.text("id"))) { (parts::render_truncated(row.text("title"), max_chars)) } };
         let parent = self.parents.iter().find(|parent| parent.text("id") == row.text(PARENT_FIELD));
         html! {
@@ -186,7 +186,7 @@ impl RunsTable {
         }
     }
 
-    fn render(&self, titles: &ExperimentTitles<'_>) -> Markup {
+    fn render(&self, titles: &ExperimentTitles<'_>) -> Html {
         let list = ListView { path: PATH, fields: &self.fields };
         let heading = |field: &str, (name, category): (&str, Option<&str>)| {
             let order = Some(list.order()).filter(|(order, _)| *order == field);
@@ -233,14 +233,14 @@ impl RunsTable {
         }
     }
 
-    fn render_actions(&self) -> Markup {
+    fn render_actions(&self) -> Html {
         html! {
             a.button href=(selection_params(&self.fields).with("all", Some("1")).to_url("/compare")) { "Compare all that match" }
             a.button href=(self.fields.with("cursor", None).to_url("/runs.csv")) { "Export CSV" }
         }
     }
 
-    fn render_column_menu(&self, fields: &FormFields) -> Markup {
+    fn render_column_menu(&self, fields: &FormFields) -> Html {
         let general_fields = GENERAL_COLUMNS.iter().map(|(field, _)| *field);
         let mut groups = vec![("Shown", Vec::from_iter(self.columns.iter().map(String::as_str)))];
         let is_hidden = |field: &&str| !self.columns.iter().any(|column| column == field);
@@ -292,17 +292,17 @@ impl RunsTable {
 }
 
 /// Marks a run whose rules have found a problem, and links to their evidence.
-fn render_findings(row: &RunRow) -> Markup {
+fn render_findings(row: &RunRow) -> Html {
     let count = row.0.get(FINDINGS_FIELD).and_then(Value::as_u64).unwrap_or_default();
     let path = record_path(row.text("kind"), row.text("id"));
     html! { @if count > 0 { " " a.state.warning href={ (path) "#rules" } { (api::format_count(count, "rule finding")) } } }
 }
 
-fn hidden_inputs(fields: &FormFields) -> Markup {
+fn hidden_inputs(fields: &FormFields) -> Html {
     html! { @for (name, value) in &fields.0 { input type="hidden" name=(name) value=(value); } }
 }
 
-fn render_search_form(fields: &FormFields, experiments: &[Experiment]) -> Markup {
+fn render_search_form(fields: &FormFields, experiments: &[Experiment]) -> Html {
     let experiment = fields.get("experiment");
     let state = fields.get("state");
     let is_selected = |it: &Experiment| Some(it.id.as_str()) == experiment;
@@ -361,7 +361,7 @@ pub(crate) async fn show_runs(context: RequestContext) -> Result<Page> {
     let experiments = experiments?;
     let tuning_jobs = tuning_jobs?;
 
-    let has_hidden_runs = !tuning_jobs.0.is_empty();
+    let has_hidden_runs = !is_blank(&tuning_jobs);
     let titles = experiment_titles(&experiments);
     let non_empty_table = table.as_ref().ok().filter(|table| !table.rows.is_empty());
     let body = html! {

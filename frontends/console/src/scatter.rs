@@ -1,7 +1,7 @@
 //! The axes and grid of a scatter plot. The styles are in `tuning.css`.
 
 use history::axis::Axis;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 const TOP_MARGIN: f64 = 10.0;
 
@@ -33,7 +33,7 @@ impl ScatterPlot {
     }
 
     /// Draws the axes around `marks`. `description` is for screen readers.
-    pub(crate) fn draw(&self, description: &str, x_label: &str, marks: Markup) -> Markup {
+    pub(crate) fn draw(&self, description: &str, x_label: &str, marks: Html) -> Html {
         let x = Self::x;
         let y = |position| self.y(position);
         let bottom = self.y(0.0);

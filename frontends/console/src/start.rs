@@ -13,19 +13,14 @@ use std::path::Path;
 
 use api::Name;
 use axum::response::{IntoResponse, Redirect, Response};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use crate::context::{FormFields, RequestContext};
 use crate::page::{Page, PageError, Result, parse_field};
 use crate::parts;
 
 /// Renders a form, with the error from the previous submission, if any.
-fn render_form(
-    fields: Markup,
-    error: Option<&str>,
-    submit_label: &str,
-    cancel_url: &str,
-) -> Markup {
+fn render_form(fields: Html, error: Option<&str>, submit_label: &str, cancel_url: &str) -> Html {
     html! {
         form.card.start method="post" {
             @if let Some(error) = error { (parts::error_notice(error)) }

@@ -9,7 +9,7 @@ use coordinator_core::kinds::starter::{OverlapPolicy, ParameterBindings};
 use coordinator_core::kinds::trigger::{
     EVENT_TAG, TRIGGER_TAG, Trigger, TriggerSource, TriggerTarget,
 };
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use crate::context::{FormFields, RequestContext};
 use crate::page::{Page, Result};
@@ -113,7 +113,7 @@ fn describe_target(
     run: &ChildSpec,
     bindings: &ParameterBindings,
     overlap: OverlapPolicy,
-) -> Vec<(&'static str, Markup)> {
+) -> Vec<(&'static str, Html)> {
     let passed_values =
         html! { @for (name, bound_value) in bindings { code { (name) "=" (bound_value) } " " } };
     let mut facts = vec![("Starts", html! { "the " (run.kind()) " " code { (run.name()) } })];
@@ -130,7 +130,7 @@ async fn render_recent_runs(
     tag: &str,
     id: &str,
     cause_column: (&str, &str),
-) -> Result<Markup> {
+) -> Result<Html> {
     let kind = run.kind();
     let field = format!("tags.{tag}");
     let query = Query::newest(kind, &field, id, MAX_LISTED_RUNS);

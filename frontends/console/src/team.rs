@@ -15,7 +15,7 @@ use coordinator_core::kinds::team::{
 };
 use coordinator_core::kinds::{Kind, RecordOf};
 use coordinator_core::permissions::Permissions;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use crate::context::{FormFields, RequestContext};
 use crate::page::{Page, PageError, Result, TEAM_PATH, parse_field};
@@ -30,7 +30,7 @@ pub(crate) async fn show_team(context: RequestContext) -> Result<Page> {
     render_page(&context, html! {}).await
 }
 
-async fn render_page(context: &RequestContext, notice: Markup) -> Result<Page> {
+async fn render_page(context: &RequestContext, notice: Html) -> Result<Page> {
     // The empty name selects no project, so that the lists cover all projects.
     let client = context.client.in_project("");
     let permissions = context.authorization.permissions();
@@ -67,7 +67,7 @@ fn project_table(
     permissions: &Permissions,
     names: &[&str],
     projects: &[RecordOf<Project>],
-) -> Markup {
+) -> Html {
     let rows = html! {
         @for name in names {
             @let spec = projects.iter().find(|it| it.id == *name).map(|it| &it.spec);
@@ -83,7 +83,7 @@ fn project_table(
     parts::table("Projects", ["Name", "Your role", "Quota", "Description"], rows)
 }
 
-fn project_selector(context: &RequestContext, names: &[&str]) -> Markup {
+fn project_selector(context: &RequestContext, names: &[&str]) -> Html {
     let selected_project = context.client.caller().project.as_str();
     html! {
         @if names.len() > 1 {
@@ -101,7 +101,7 @@ fn project_selector(context: &RequestContext, names: &[&str]) -> Markup {
     }
 }
 
-fn user_table(permissions: &Permissions, users: &[RecordOf<User>]) -> Markup {
+fn user_table(permissions: &Permissions, users: &[RecordOf<User>]) -> Html {
     let rows = html! {
         @for user in users {
             @let path = record_path(User::NAME, &user.id);
@@ -161,7 +161,7 @@ pub(crate) async fn fill_user_page(
     Ok(())
 }
 
-fn key_table(keys: &[RecordOf<ApiKey>]) -> Markup {
+fn key_table(keys: &[RecordOf<ApiKey>]) -> Html {
     let rows = html! {
         @for key in keys {
             tr {
@@ -180,7 +180,7 @@ fn key_table(keys: &[RecordOf<ApiKey>]) -> Markup {
     parts::table("Keys", ["Label", "Id", "User", "Expires", "Limits", "Action"], rows)
 }
 
-fn key_form(permissions: &Permissions, users: &[RecordOf<User>]) -> Markup {
+fn key_form(permissions: &Permissions, users: &[RecordOf<User>]) -> Html {
     html! {
         form.card method="post" action="/team/keys" {
             h2 { "New key" }
@@ -198,7 +198,7 @@ fn key_form(permissions: &Permissions, users: &[RecordOf<User>]) -> Markup {
     }
 }
 
-fn user_form(context: &RequestContext, projects: &[&str]) -> Markup {
+fn user_form(context: &RequestContext, projects: &[&str]) -> Html {
     html! {
         form.card method="post" action="/team/users" {
             h2 { "Add a user, or change a role" }
@@ -220,7 +220,7 @@ fn user_form(context: &RequestContext, projects: &[&str]) -> Markup {
     }
 }
 
-fn project_form() -> Markup {
+fn project_form() -> Html {
     html! {
         form.card method="post" action="/team/projects" {
             h2 { "New project" }
@@ -235,7 +235,7 @@ fn project_form() -> Markup {
 /// Builds the response to a form submission. `outcome` may hold a notice to show once.
 async fn form_response(
     context: &RequestContext,
-    outcome: Result<Option<Markup>>,
+    outcome: Result<Option<Html>>,
 ) -> Result<Response> {
     Ok(match outcome {
         Ok(None) => Redirect::to(TEAM_PATH).into_response(),

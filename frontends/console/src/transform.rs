@@ -6,7 +6,7 @@ use api::spec::command::KIND_COMMAND;
 use client::ListEntry;
 use coordinator_core::kinds::RecordOf;
 use coordinator_core::kinds::transform::{Transform, TransformStatus};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use crate::context::RequestContext;
 use crate::logs;
@@ -47,7 +47,7 @@ pub(crate) async fn fill_page(
     Ok(())
 }
 
-fn render_stats(status: &TransformStatus, command_status: &JobStatus) -> Markup {
+fn render_stats(status: &TransformStatus, command_status: &JobStatus) -> Html {
     let TransformStatus { records, bytes, total_bytes, total_files, .. } = *status;
     let percent = match status.phase {
         Phase::Succeeded => 100,
@@ -83,7 +83,7 @@ fn render_stats(status: &TransformStatus, command_status: &JobStatus) -> Markup 
     }
 }
 
-fn render_instances(command_status: &JobStatus) -> Markup {
+fn render_instances(command_status: &JobStatus) -> Html {
     let rows = html! {
         @for (rank, progress) in command_status.progress.iter().enumerate() {
             tr {

@@ -9,7 +9,7 @@ use client::ListEntry;
 use coordinator_core::kinds::tuning::{self, Trial, Tuning, TuningSpec};
 use coordinator_core::kinds::{Kind, RecordOf};
 use history::axis::{Axis, AxisScale};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use crate::compare::parallel::{self, RunLine};
 use crate::context::{FormFields, RequestContext};
@@ -98,7 +98,7 @@ pub(crate) async fn fill_page(
     Ok(())
 }
 
-fn trial_link(trial: &Trial) -> Markup {
+fn trial_link(trial: &Trial) -> Html {
     html! {
         @match &trial.run {
             Some(run) => a href=(record_path(&run.kind, &run.id)) { (trial.name) },
@@ -107,7 +107,7 @@ fn trial_link(trial: &Trial) -> Markup {
     }
 }
 
-fn render_stats(search: &RecordOf<Tuning>) -> Markup {
+fn render_stats(search: &RecordOf<Tuning>) -> Html {
     let spec = &search.spec;
     let status = &search.status;
     let counts = search.status.counts;
@@ -152,7 +152,7 @@ fn render_stats(search: &RecordOf<Tuning>) -> Markup {
 }
 
 /// Draws a dot for each trial and a line for the best value so far.
-fn render_results_chart(spec: &TuningSpec, trials: &[Trial]) -> Markup {
+fn render_results_chart(spec: &TuningSpec, trials: &[Trial]) -> Html {
     let scored_trials =
         Vec::from_iter(trials.iter().filter_map(|trial| Some((trial, trial.value()?))));
     if scored_trials.is_empty() {
@@ -201,10 +201,7 @@ fn render_results_chart(spec: &TuningSpec, trials: &[Trial]) -> Markup {
     }
 }
 
-fn render_importance(
-    definition: &tuning::TrialDefinition,
-    importances: &[(String, f64)],
-) -> Markup {
+fn render_importance(definition: &tuning::TrialDefinition, importances: &[(String, f64)]) -> Html {
     let ranges = definition.space.ranges();
     let estimates = importances.iter().map(|(name, share)| (name, Some(*share)));
     let entries =
@@ -234,7 +231,7 @@ fn render_parallel_coordinates(
     title: &str,
     definition: &tuning::TrialDefinition,
     trials: &[&Trial],
-) -> Markup {
+) -> Html {
     let finished_trials = Vec::from_iter(trials.iter().filter(|trial| trial.ended_ms.is_some()));
     // Sample evenly across the ranking, and draw the best last so that they end up on top.
     let mut plotted_trials = Vec::from_iter(
@@ -266,7 +263,7 @@ fn render_parallel_coordinates(
 }
 
 /// Renders the table of `trials`, which are sorted best first.
-fn render_trials_table(spec: &TuningSpec, trials: &[Trial]) -> Markup {
+fn render_trials_table(spec: &TuningSpec, trials: &[Trial]) -> Html {
     let names = spec.definitions.iter().flat_map(|it| it.space.ranges().keys());
     let names = BTreeSet::from_iter(names);
     let has_multiple_definitions = spec.definitions.len() > 1;

@@ -18,6 +18,7 @@ mod listing;
 mod members;
 mod objects;
 pub(crate) mod outside;
+mod request_config;
 mod server;
 mod settings;
 mod store_bucket;

@@ -267,9 +267,11 @@ fn build_description(
         ("InferenceSpecification", json!(inference_specification)),
         (
             "SourceUri",
-            json!(Some(&annotations.uri).filter(|_| {
-                request::stored_field(version, "InferenceSpecification").is_null()
-            })),
+            json!(
+                request::stored_field(version, "InferenceSpecification")
+                    .is_null()
+                    .then_some(&annotations.uri)
+            ),
         ),
     ];
     let fields = fields.into_iter().filter(|(_, value)| !value.is_null() && value != "");

@@ -4,7 +4,6 @@
 //! Replicas accept HTTP/1.1 only, the gateway also HTTP/2. gRPC uses HTTP/2. The time to read a body is
 //! limited in `body`.
 
-use std::convert::Infallible;
 use std::io;
 use std::net::SocketAddr;
 use std::pin::{Pin, pin};
@@ -251,7 +250,7 @@ impl Connection {
                 let response = request_id::handle_request(router, request.map(Body::new)).await?;
                 // The response now has data to send.
                 request_guard.record_progress(true);
-                Ok::<_, Infallible>(response.map(|body| TrackedBody { body, request_guard }))
+                Ok::<_, !>(response.map(|body| TrackedBody { body, request_guard }))
             }
         });
 

@@ -130,6 +130,7 @@ impl ReplicaClient {
     }
 
     /// Sends the request to `slot`'s replica. The slot is released when the response body finishes.
+    #[expect(clippy::result_large_err, reason = "the response is about as large")]
     pub(crate) async fn forward(
         &self,
         slot: ReplicaSlot,

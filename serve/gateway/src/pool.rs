@@ -239,7 +239,7 @@ mod tests {
             stream
         };
 
-        let _ = rustls::crypto::ring::default_provider().install_default();
+        api::protocol::tls::install_crypto_provider();
         let pool = ConnectionPool::new(&TlsSection::default()).expect("no certificates");
         let client = async {
             for _ in 0..REQUESTS {

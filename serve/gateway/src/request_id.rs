@@ -1,7 +1,6 @@
 //! Gives every request an id and a tracing span, and logs failed requests. The `connection` module
 //! applies this to all listeners.
 
-use std::convert::Infallible;
 use std::fmt;
 use std::hash::{BuildHasher, RandomState};
 use std::sync::LazyLock;
@@ -60,10 +59,7 @@ impl fmt::Display for RequestId {
 
 /// Handles a request. An incoming id is reused, so that the gateway and the replica log the same
 /// one.
-pub(crate) async fn handle_request(
-    router: Router,
-    mut request: Request,
-) -> Result<Response, Infallible> {
+pub(crate) async fn handle_request(router: Router, mut request: Request) -> Result<Response, !> {
     let id = request
         .headers()
         .get(REQUEST_ID_HEADER)

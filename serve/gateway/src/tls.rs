@@ -6,13 +6,12 @@
 use std::sync::{Arc, LazyLock};
 
 use api::config::TlsSection;
-use api::protocol::tls::{Certificates, TlsError};
+use api::protocol::tls::{Certificates, TlsError, crypto_provider};
 use api::random::{SECRET_BYTES, random_hex};
 use axum::extract::Request;
 use axum::http::{HeaderMap, HeaderValue, StatusCode};
 use axum::middleware::Next;
 use axum::response::Response;
-use rustls::crypto::ring;
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
 
 use crate::connection::WorkerCertificate;
@@ -81,7 +80,7 @@ pub(crate) fn replica_client_tls(tls: &TlsSection) -> Result<ClientConfig, TlsEr
         return Certificates::load(tls)?.client_config_for_workers();
     }
 
-    let config_without_roots = ClientConfig::builder_with_provider(ring::default_provider().into())
+    let config_without_roots = ClientConfig::builder_with_provider(crypto_provider().into())
         .with_protocol_versions(&[&rustls::version::TLS13])
         .map_err(|error| TlsError::Identity(error.to_string()))?
         .with_root_certificates(RootCertStore::empty())

@@ -193,7 +193,7 @@ mod tests {
 
     #[test]
     fn rows_end_where_the_csv_library_ends_them() {
-        let alphabet = [b'a', b',', b'"', b'\n'];
+        let alphabet = *b"a,\"\n";
         // Try every five-character text over this alphabet.
         for number in 0..4_usize.pow(5) {
             let text: Vec<u8> = (0..5).map(|index| alphabet[number >> (2 * index) & 3]).collect();

@@ -284,7 +284,7 @@ impl RecordGroup {
         if let Some(names) = names.as_ref().filter(|_| batch.header == Some(CsvHeaderMode::Repeat))
         {
             columns.write_selected(names, &mut row).map_err(self.with_location(range.start))?;
-            body.extend(row.bytes().chain([b'\n']));
+            body.extend(row.bytes().chain(*b"\n"));
         }
 
         let is_table = *split == SplitType::Line && !batch.is_verbatim;

@@ -60,7 +60,7 @@ async fn start_gateway(wait: TimeSpan, tls: TlsSection) -> TestGateway {
 }
 
 async fn start_gateway_at(listen: &str, wait: TimeSpan, tls: TlsSection) -> TestGateway {
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    api::protocol::tls::install_crypto_provider();
     let directory =
         Arc::new(MockDirectory(Mutex::new(ReplicaLookup::NotReady { reason: "it starts".into() })));
     let options = GatewayOptions {

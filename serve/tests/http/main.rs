@@ -122,7 +122,7 @@ async fn start_server(config: ServeSection) -> TestServer {
 }
 
 async fn bind_server(config: ServeSection) -> (ModelServer, Arc<ModelGate>) {
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    api::protocol::tls::install_crypto_provider();
     let gate = Arc::new(ModelGate::default());
     let descriptor = ModelDescriptor {
         algorithm: "summer".into(),

@@ -121,7 +121,7 @@ fn parse_key(bytes: &[u8]) -> Option<[u8; KEY_BYTES]> {
         return None;
     }
 
-    for (byte, pair) in key.iter_mut().zip(text.chunks_exact(2)) {
+    for (byte, pair) in key.iter_mut().zip(text.as_chunks::<2>().0) {
         let digit = |digit: u8| (digit as char).to_digit(16).and_then(|d| u8::try_from(d).ok());
         *byte = digit(pair[0])? << 4 | digit(pair[1])?;
     }

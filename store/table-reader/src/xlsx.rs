@@ -87,7 +87,7 @@ enum XmlEvent<'a> {
 }
 
 /// Calls `visit` with each element's name, when it opens and when it closes.
-fn walk_xml(xml: &str, visit: &mut dyn FnMut(&[u8], XmlEvent<'_>)) -> Result<(), String> {
+fn walk_xml(xml: &str, visit: &mut dyn FnMut(&str, XmlEvent<'_>)) -> Result<(), String> {
     let mut reader = quick_xml::Reader::from_str(xml);
     let mut text = String::new();
     reader.config_mut().expand_empty_elements = true;
@@ -99,9 +99,9 @@ fn walk_xml(xml: &str, visit: &mut dyn FnMut(&[u8], XmlEvent<'_>)) -> Result<(),
         match reader.read_event().map_err(corruption_message)? {
             Event::Start(element) => {
                 let name = element.local_name().into_inner();
-                is_phonetic |= name == b"rPh";
-                is_text = matches!(name, b"t" | b"v") && !is_phonetic;
-                if matches!(name, b"si" | b"c") {
+                is_phonetic |= name == "rPh";
+                is_text = matches!(name, "t" | "v") && !is_phonetic;
+                if matches!(name, "si" | "c") {
                     text.clear();
                 }
                 visit(name, XmlEvent::Open(&element));
@@ -109,17 +109,13 @@ fn walk_xml(xml: &str, visit: &mut dyn FnMut(&[u8], XmlEvent<'_>)) -> Result<(),
             Event::End(element) => {
                 let name = element.local_name().into_inner();
                 is_text = false;
-                is_phonetic = is_phonetic && name != b"rPh";
+                is_phonetic = is_phonetic && name != "rPh";
                 visit(name, XmlEvent::Close(&text));
             }
-            Event::Text(fragment) if is_text => {
-                text += &fragment.decode().map_err(corruption_message)?.replace("_x000D_", "")
-            }
-            Event::CData(fragment) if is_text => {
-                text += &fragment.decode().map_err(corruption_message)?
-            }
+            Event::Text(fragment) if is_text => text += &fragment.replace("_x000D_", ""),
+            Event::CData(fragment) if is_text => text += &fragment,
             Event::GeneralRef(name) if is_text => {
-                let entity = format!("&{};", name.decode().map_err(corruption_message)?);
+                let entity = format!("&{};", &*name);
                 text += &quick_xml::escape::unescape(&entity).map_err(corruption_message)?;
             }
             Event::Eof => return Ok(()),
@@ -130,11 +126,9 @@ fn walk_xml(xml: &str, visit: &mut dyn FnMut(&[u8], XmlEvent<'_>)) -> Result<(),
 
 fn attribute(element: &BytesStart<'_>, name: &str) -> String {
     let mut attributes = element.attributes();
-    let matching = attributes
-        .with_checks(false)
-        .flatten()
-        .find(|it| it.key.local_name().into_inner() == name.as_bytes());
-    let text = matching.as_ref().map(|it| String::from_utf8_lossy(&it.value)).unwrap_or_default();
+    let matching =
+        attributes.with_checks(false).flatten().find(|it| it.key.local_name().into_inner() == name);
+    let text = matching.map(|it| it.value).unwrap_or_default();
     quick_xml::escape::unescape(&text).unwrap_or_default().into_owned()
 }
 
@@ -144,8 +138,8 @@ fn parse_number_formats(xml: &str) -> Result<Vec<String>, String> {
     let mut formats = Vec::new();
     let mut is_in_cell_styles = false;
     walk_xml(xml, &mut |name, event| match (name, event) {
-        (b"cellXfs", event) => is_in_cell_styles = matches!(event, XmlEvent::Open(_)),
-        (b"numFmt", XmlEvent::Open(element)) => {
+        ("cellXfs", event) => is_in_cell_styles = matches!(event, XmlEvent::Open(_)),
+        ("numFmt", XmlEvent::Open(element)) => {
             let code = attribute(element, "formatCode").to_lowercase();
             // Bracketed colours and currencies are dropped below. `[h]` means a duration's hours,
             // so unwrap it first.
@@ -156,7 +150,7 @@ fn parse_number_formats(xml: &str) -> Result<Vec<String>, String> {
                 String::from_iter(parts.flat_map(|(index, it)| it.chars().skip(index.min(1))));
             custom_formats.insert(attribute(element, "numFmtId"), code.replace("general", ""));
         }
-        (b"xf", XmlEvent::Open(element)) if is_in_cell_styles => {
+        ("xf", XmlEvent::Open(element)) if is_in_cell_styles => {
             let id = attribute(element, "numFmtId");
             formats.push(custom_formats.get(&id).cloned().unwrap_or_else(|| match id.parse() {
                 // The ids of Excel's built-in date, percent and time formats.
@@ -226,23 +220,23 @@ pub(crate) fn convert_to_csv(
     let mut epoch_offset_days = 0.0;
     let mut sheet_paths = HashMap::new();
     let mut shared_strings = Vec::new();
-    let mut collect_metadata = |name: &[u8], event: XmlEvent<'_>| match (name, event) {
+    let mut collect_metadata = |name: &str, event: XmlEvent<'_>| match (name, event) {
         // "idden" matches both `hidden` and `veryHidden`.
-        (b"sheet", XmlEvent::Open(element))
+        ("sheet", XmlEvent::Open(element))
             if sheet_name.is_some() || !attribute(element, "state").ends_with("idden") =>
         {
             sheets.push((attribute(element, "name"), attribute(element, "id")));
         }
-        (b"workbookPr", XmlEvent::Open(element))
+        ("workbookPr", XmlEvent::Open(element))
             if matches!(&*attribute(element, "date1904"), "1" | "true") =>
         {
             // The days between Excel's 1900 and 1904 date systems.
             epoch_offset_days = 1462.0
         }
-        (b"Relationship", XmlEvent::Open(element)) => {
+        ("Relationship", XmlEvent::Open(element)) => {
             _ = sheet_paths.insert(attribute(element, "Id"), attribute(element, "Target"))
         }
-        (b"si", XmlEvent::Close(text)) => push_quoted(text, shared_strings.push_mut(String::new())),
+        ("si", XmlEvent::Close(text)) => push_quoted(text, shared_strings.push_mut(String::new())),
         _ => {}
     };
     for xml in [
@@ -269,14 +263,14 @@ pub(crate) fn convert_to_csv(
         let mut has_computed_formula = false;
         let mut uncomputed_formulas = Vec::new();
         walk_xml(&xml, &mut |name, event| match (name, event) {
-            (b"row", XmlEvent::Open(element)) => {
+            ("row", XmlEvent::Open(element)) => {
                 position = (
                     attribute(element, "r").parse::<u32>().map_or(position.0 + 1, |it| it as usize),
                     0,
                 )
             }
-            (b"f", _) => is_formula = true,
-            (b"c", XmlEvent::Open(element)) => {
+            ("f", _) => is_formula = true,
+            ("c", XmlEvent::Open(element)) => {
                 let letters = attribute(element, "r")
                     .into_bytes()
                     .into_iter()
@@ -287,9 +281,9 @@ pub(crate) fn convert_to_csv(
                 type_and_style = (attribute(element, "t"), attribute(element, "s"));
                 is_formula = false;
             }
-            (b"c", XmlEvent::Close("")) => uncomputed_formulas
+            ("c", XmlEvent::Close("")) => uncomputed_formulas
                 .extend((is_formula && type_and_style.0 != "str").then_some((position.0, true))),
-            (b"c", XmlEvent::Close(text)) => {
+            ("c", XmlEvent::Close(text)) => {
                 // Borrow, because any number of cells can share one long string.
                 let mut output = Cow::Borrowed("");
                 match &*type_and_style.0 {

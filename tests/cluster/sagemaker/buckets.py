@@ -53,6 +53,15 @@ for client in (s3, once):
     same([answer.content, answer.headers["content-type"]], [b"5", "a/b"])
     same(requests.get(url("get_object").replace("/p?", "/d/1?")).status_code, 403)
     assert not requests.get(url("get_object").split("?")[0]).ok
+
+# The holder of a URL for an upload may add metadata, but may not turn the upload into a copy.
+version_4 = boto3.client("s3", config=Config(signature_version="s3v4"))
+upload_url = version_4.generate_presigned_url("put_object", {"Bucket": "mine", "Key": "p"}, ExpiresIn=30 * 86400)
+requests.put(upload_url, b"6", headers={"x-amz-meta-a": "b"}).raise_for_status()
+same(s3.head_object(Bucket="mine", Key="p")["Metadata"], {"a": "b"})
+same(requests.put(upload_url, headers={"x-amz-copy-source": "mine/d/1"}).status_code, 403)
+same(get("p"), b"6")
+
 anonymous = boto3.client("s3", config=Config(signature_version=UNSIGNED))
 for call in (anonymous.get_object, anonymous.put_object, anonymous.delete_object):
     refused("AccessDenied", call, Bucket="mine", Key="p")

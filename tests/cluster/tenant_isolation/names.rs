@@ -56,7 +56,7 @@ fn start_apps(dir: &Path, roles_command: &str, second_app: &str) {
     let tls = serde_json::from_value(client_config["tls"].clone()).expect("[tls]");
     let token = read_token(Path::new(client_config["token_file"].as_str().expect("a path")));
 
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    api::protocol::tls::install_crypto_provider();
     tokio::runtime::Runtime::new().expect("a runtime").block_on(async {
         let client = ClusterClient::connect(&coordinators, &tls, token.expect("a token")).await;
         let client = client.expect("connected");

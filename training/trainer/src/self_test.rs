@@ -112,7 +112,7 @@ fn test_gpu_arithmetic(gpu: Gpu) -> Result<(), String> {
 /// Multiplies two row-major square matrices of dimension [`SIDE`] with plain loops.
 fn matmul_with_loops(left: &[f32], right: &[f32]) -> Result<Vec<f32>, String> {
     let mut product = vec![0.0; SIDE * SIDE];
-    for (row, sums) in product.chunks_exact_mut(SIDE).enumerate() {
+    for (row, sums) in product.as_chunks_mut::<SIDE>().0.iter_mut().enumerate() {
         for inner in 0..SIDE {
             let factor = std::hint::black_box(left[row * SIDE + inner]);
             let right_row = &right[inner * SIDE..(inner + 1) * SIDE];

@@ -6,7 +6,6 @@
 //! user's variables, installs packages and unpacks images.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::fs;
 use std::io;
 use std::os::unix::fs::{OpenOptionsExt, chown, symlink};
@@ -87,7 +86,7 @@ impl Confinement {
         &self,
         plan: &ExecPlan,
         fetched_inputs: FetchedInputs,
-    ) -> io::Result<Infallible> {
+    ) -> io::Result<!> {
         let mut command = Command::new(&self.cluster_binary);
         command.arg("exec").env_remove(SCRATCH_VARIABLE);
         for name in &self.withheld_variables {

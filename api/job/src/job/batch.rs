@@ -52,12 +52,12 @@ impl Default for BatchConfig {
 impl BatchConfig {
     /// Returns the number of samples that are computed at once.
     pub fn microbatch_size(&self) -> u32 {
-        self.microbatch.map_or(self.global.get() / self.lanes.get(), NonZeroU32::get)
+        self.microbatch.map_or(self.global.get() / self.lanes, NonZeroU32::get)
     }
 
     /// Returns the number of microbatches in one lane.
     pub fn microbatches_per_lane(&self) -> u32 {
-        self.global.get() / self.lanes.get() / self.microbatch_size().max(1)
+        self.global.get() / self.lanes / self.microbatch_size().max(1)
     }
 
     /// Returns the number of microbatches per step.

@@ -34,7 +34,7 @@ pub fn create_moto_bucket(runtime: &Runtime, bucket: &str) -> Option<StoreSectio
     };
 
     let endpoint = format!("http://{address}");
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    api::protocol::tls::install_crypto_provider();
     let status = runtime.block_on(async {
         let client = reqwest::Client::new();
         client.put(format!("{endpoint}/{bucket}")).send().await.map(|response| response.status())

@@ -469,7 +469,7 @@ impl Kind for Model {
         let legacy: ModelRecord = api::json::convert(&record)?;
         let id = legacy.id().to_string();
         let ModelRecord { name, job, algorithm, fact: artifact, created_ms, .. } = legacy;
-        let job = Some(job).filter(|_| !may_be_shared_folder(&artifact.key));
+        let job = (!may_be_shared_folder(&artifact.key)).then_some(job);
 
         // A model without a job was imported. In format 1, `cluster import` supported only
         // transformers, so any other imported model came through SageMaker's API. If that SageMaker

@@ -10,7 +10,6 @@ mod server_exit;
 mod serverless;
 mod settings;
 
-use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -363,7 +362,7 @@ async fn wait_until_serving(
 }
 
 /// Prints why new replicas are waiting for capacity, whenever the reason changes.
-async fn print_wait_reasons(client: &ClusterClient, name: &Name) -> Infallible {
+async fn print_wait_reasons(client: &ClusterClient, name: &Name) -> ! {
     let fetch_reason = async || {
         let endpoint = client.record::<Endpoint>(name.as_str()).await.ok()?;
         let change = endpoint.status.change?;

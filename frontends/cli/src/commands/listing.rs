@@ -111,7 +111,7 @@ impl ListFlags {
         Ok(Query {
             kinds: kinds.iter().map(|kind| (*kind).to_owned()).collect(),
             filter,
-            order: Some(order).filter(|_| !key.is_empty()),
+            order: (!key.is_empty()).then_some(order),
             descending,
             limit: self.limit,
             cursor: self.cursor.clone(),

@@ -396,7 +396,7 @@ async fn start_run(
     };
 
     let spec = PipelineRunSpec {
-        revision: Some(pipeline.revision).filter(|_| validated.is_some()),
+        revision: validated.is_some().then_some(pipeline.revision),
         parameters: parse_assignments("--param", &args.param)?,
         parallel: args.parallel,
         selected_steps: args.only.clone(),

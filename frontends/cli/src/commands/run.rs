@@ -125,7 +125,7 @@ pub async fn run(global: &GlobalArgs, args: &RunArgs, resume: bool) -> Result<()
     // With --resume, act as if it had, so that the next --resume sees that the run succeeded.
     let global =
         &GlobalArgs { dir: resume.then(|| dir.clone()).or(global.dir.clone()), ..global.clone() };
-    report_outcome(global, &spec.name, Some(&dir).filter(|_| args.local), status)
+    report_outcome(global, &spec.name, args.local.then_some(&dir), status)
 }
 
 fn warn_if_recovery_is_bypassed(args: &RunArgs) {

@@ -1,7 +1,7 @@
 //! Previews text, JSON and CSV files, detecting their encoding, line endings and delimiter.
 
 use api::display;
-use maud::{Markup, html};
+use maud::{Html, html};
 use table_reader::{
     ColumnType, DecodedContent, ReadOptions, Table, TableSource, decode, is_control,
 };
@@ -15,7 +15,7 @@ const MAX_CELL_CHARS: usize = 200;
 const MAX_JSON_DEPTH: usize = 32;
 
 /// Renders a preview of a file, or of its first bytes. Returns `None` if the content looks binary.
-pub(super) fn preview(extension: &str, bytes: &[u8], is_complete: bool) -> Option<Markup> {
+pub(super) fn preview(extension: &str, bytes: &[u8], is_complete: bool) -> Option<Html> {
     let (text, note) = decode_text(bytes, is_complete)?;
     // Normalize line endings, because the terminal renderer treats `\r` as overwriting the line.
     let text = text.replace("\r\n", "\n").replace('\r', "\n");
@@ -58,7 +58,7 @@ fn decode_text(bytes: &[u8], is_complete: bool) -> Option<(String, Option<String
     trim_lengths.into_iter().find_map(try_decode).or_else(decode_lossy)
 }
 
-fn render_content(extension: &str, text: &str, is_complete: bool) -> Markup {
+fn render_content(extension: &str, text: &str, is_complete: bool) -> Html {
     let json = (extension == "json" && is_complete).then(|| indent_json(text)).flatten();
     let table =
         ["csv", "tsv"].contains(&extension).then(|| render_table(text, is_complete).ok()).flatten();
@@ -103,7 +103,7 @@ fn indent_json(json: &str) -> Option<String> {
 }
 
 /// Renders CSV cells verbatim, with the first row as the header. Rows may differ in width.
-fn render_table(text: &str, is_complete: bool) -> Result<Markup, String> {
+fn render_table(text: &str, is_complete: bool) -> Result<Html, String> {
     // The last row of a truncated file may be incomplete.
     let text = text
         .rsplit_once('\n')

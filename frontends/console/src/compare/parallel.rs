@@ -3,7 +3,7 @@
 use api::display::{self, truncate};
 use coordinator_core::kinds::run::{AttributeSection, ComparisonRow, Run};
 use history::axis::{self, AxisScale};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::{PALETTE_SIZE, distinct_values, swatch_classes};
 use crate::context::FormFields;
@@ -119,7 +119,7 @@ pub(super) fn parallel_card(
     labels: &[String],
     attributes: &[ComparisonRow],
     fields: &FormFields,
-) -> Markup {
+) -> Html {
     let attributes_in =
         |section| attributes.iter().filter(move |attribute| attribute.section == section);
     let value_count = |attribute: &ComparisonRow| attribute.values.iter().flatten().count();
@@ -198,7 +198,7 @@ pub(crate) fn render_plot(
     parameters: &[(&str, &[Option<String>])],
     metric: &str,
     run_lines: &[RunLine<'_>],
-) -> Markup {
+) -> Html {
     let (parameters, omitted_parameters) =
         parameters.split_at(parameters.len().min(MAX_PARAMETERS));
     let mut axes: Vec<_> =

@@ -10,7 +10,7 @@ use api::display;
 use axum::body::Body;
 use axum::http::{HeaderMap, StatusCode, header};
 use futures::{StreamExt, stream};
-use maud::{Markup, html};
+use maud::{Html, html};
 use store::StoreError;
 use store::objects::ContentStream;
 use tokio::time::timeout;
@@ -27,7 +27,7 @@ const MAX_URI_BYTES: usize = 1_000;
 /// An upload fails if no data arrives for this long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(120);
 
-pub(super) fn form(folder: &DataUri) -> Markup {
+pub(super) fn form(folder: &DataUri) -> Html {
     html! {
         form.card #upload data-folder=(folder.uri()) {
             h2 { "Upload" }

@@ -13,7 +13,7 @@ use axum::extract::Request;
 use client::Optional;
 use coordinator_core::kinds::endpoint::EndpointRecord;
 use coordinator_core::kinds::model::{self, Model};
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde_json::{Value, json};
 use tower::ServiceExt;
 
@@ -52,7 +52,7 @@ pub(super) async fn section(
     context: &RequestContext,
     endpoint: &EndpointRecord,
     is_ready: bool,
-) -> Result<Markup> {
+) -> Result<Html> {
     let Some(variant) = endpoint.status.all_variants().next() else { return Ok(html! {}) };
     let id = variant.spec.model.to_string();
     let serving = &variant.spec.serving;

@@ -1,13 +1,13 @@
 //! The data capture section of the endpoint page: how many requests were written or lost.
 
 use coordinator_core::kinds::endpoint::EndpointRecord;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use crate::context::RequestContext;
 use crate::page::Result;
 use crate::parts::{self, card};
 
-pub(super) async fn section(context: &RequestContext, endpoint: &EndpointRecord) -> Result<Markup> {
+pub(super) async fn section(context: &RequestContext, endpoint: &EndpointRecord) -> Result<Html> {
     let variants = endpoint.status.routed_variants().iter().chain(&endpoint.status.shadow);
     let captures = Vec::from_iter(variants.filter_map(|it| it.spec.serving.capture.as_ref()));
     if captures.is_empty() {

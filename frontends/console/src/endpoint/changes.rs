@@ -9,13 +9,13 @@ use coordinator_core::kinds::alarm::{Alarm, name_from_title};
 use coordinator_core::kinds::endpoint::{
     EndpointRecord, EndpointStatus, RequestCounts, Rollout, Variant, format_percent,
 };
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use crate::context::RequestContext;
 use crate::page::Result;
 use crate::parts::{self, card, record_path, stat_tile};
 
-pub(super) async fn section(context: &RequestContext, endpoint: &EndpointRecord) -> Result<Markup> {
+pub(super) async fn section(context: &RequestContext, endpoint: &EndpointRecord) -> Result<Html> {
     let filter = vec![Condition::new("endpoint", Operator::Equal, endpoint.id.as_str())];
     let query = Query { kinds: vec![Alarm::NAME.into()], filter, ..Query::default() };
     let (alarms, _) = context.client.entries(&query).await?;
@@ -45,7 +45,7 @@ pub(super) fn traffic_share(status: &EndpointStatus, variant: &Variant) -> Strin
         .unwrap_or_else(|| if is_current { "0 %" } else { "after the change" }.into())
 }
 
-fn rollout_card(rollout: &Rollout) -> Markup {
+fn rollout_card(rollout: &Rollout) -> Html {
     let error_tile = |name: &str, counts: &RequestCounts| {
         stat_tile(
             name,
@@ -85,7 +85,7 @@ fn rollout_card(rollout: &Rollout) -> Markup {
     card("Update", content)
 }
 
-async fn shadow_card(context: &RequestContext, endpoint: &EndpointRecord) -> Result<Markup> {
+async fn shadow_card(context: &RequestContext, endpoint: &EndpointRecord) -> Result<Html> {
     let report = context.client.shadow_report(endpoint).await?;
     let Some(((shadow, share), report)) = endpoint.status.shadow_share().zip(report) else {
         return Ok(html! {});

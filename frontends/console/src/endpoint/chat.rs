@@ -11,7 +11,7 @@ use axum::{Extension, Router};
 use client::Optional;
 use coordinator_core::kinds::endpoint::EndpointRecord;
 use coordinator_core::kinds::model::{self, Model};
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde_json::Value;
 use tower::ServiceExt;
 
@@ -21,10 +21,7 @@ use crate::page::{Page, PageError, Result};
 use crate::parts::{encode_segment, record_path};
 
 /// Renders a link to the chat page, if the endpoint serves a language model.
-pub(super) async fn chat_link(
-    context: &RequestContext,
-    endpoint: &EndpointRecord,
-) -> Result<Markup> {
+pub(super) async fn chat_link(context: &RequestContext, endpoint: &EndpointRecord) -> Result<Html> {
     for variant in endpoint.status.all_variants() {
         let record =
             context.client.record::<Model>(&variant.spec.model.to_string()).await.optional()?;

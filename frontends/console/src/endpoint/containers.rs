@@ -7,7 +7,7 @@ use api::spec::model::{ChainContainer, ContainerChain};
 use client::Optional;
 use coordinator_core::kinds::endpoint::EndpointRecord;
 use coordinator_core::kinds::model::{self, Model};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use crate::context::RequestContext;
 use crate::page::Result;
@@ -31,7 +31,7 @@ pub(super) async fn served_chains(
 }
 
 /// Renders the request form's container selector, if requests must target a container.
-pub(super) fn container_selector(chains: &[(String, ContainerChain)]) -> Markup {
+pub(super) fn container_selector(chains: &[(String, ContainerChain)]) -> Html {
     html! {
         @if let Some((_, chain)) = chains.iter().find(|(_, chain)| chain.is_direct) {
             label { "Container" select name="container" { @for container in &chain.containers { option { (container.name) } } } }
@@ -40,7 +40,7 @@ pub(super) fn container_selector(chains: &[(String, ContainerChain)]) -> Markup 
 }
 
 /// Renders a card with the containers of the model `id`.
-pub(crate) fn section(id: &str, chain: &ContainerChain) -> Markup {
+pub(crate) fn section(id: &str, chain: &ContainerChain) -> Html {
     let rows = html! {
         @for (index, container) in chain.containers.iter().enumerate() {
             tr {

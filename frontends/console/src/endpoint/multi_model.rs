@@ -6,7 +6,7 @@ use client::Optional;
 use coordinator_core::kinds::endpoint::EndpointRecord;
 use coordinator_core::kinds::model::{self, Model};
 use history::curves::Curve;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use crate::context::RequestContext;
 use crate::page::Result;
@@ -35,7 +35,7 @@ pub(super) async fn model_locations(
 }
 
 /// Renders the request form's model field, if requests must target a model.
-pub(super) fn model_selector(locations: &[String]) -> Markup {
+pub(super) fn model_selector(locations: &[String]) -> Html {
     html! {
         @if !locations.is_empty() {
             label { "Model" input name="model" required spellcheck="false" placeholder="shop.tar.gz"; }
@@ -47,7 +47,7 @@ pub(super) async fn section(
     context: &RequestContext,
     endpoint: &str,
     locations: &[String],
-) -> Result<Markup> {
+) -> Result<Html> {
     if locations.is_empty() {
         return Ok(html! {});
     }

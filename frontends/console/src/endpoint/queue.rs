@@ -9,7 +9,7 @@ use axum::http::Request;
 use coordinator_core::kinds::endpoint::EndpointRecord;
 use gateway::TrustedCaller;
 use history::curves::Curve;
-use maud::{Markup, html};
+use maud::{Html, html};
 use queue::BacklogResponse;
 use serde_json::{Value, json};
 use tower::ServiceExt;
@@ -22,7 +22,7 @@ pub(super) const METRICS: &str = "backlog:*";
 const MAX_REQUESTS_SHOWN: usize = 5;
 
 /// Renders the queue section, or nothing if the endpoint is not asynchronous.
-pub(super) async fn section(context: &RequestContext, endpoint: &EndpointRecord) -> Markup {
+pub(super) async fn section(context: &RequestContext, endpoint: &EndpointRecord) -> Html {
     let mut variants = endpoint.status.routed_variants().iter();
     let Some(settings) = variants.find_map(|it| it.spec.serving.asynchronous.as_ref()) else {
         return html! {};

@@ -3,7 +3,7 @@
 
 use client::ClientError;
 use coordinator_core::kinds::endpoint::{EndpointRecord, ScalingConfig, VariantUsage};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use crate::context::RequestContext;
 use crate::page::Result;
@@ -11,7 +11,7 @@ use crate::parts::{self, card};
 
 const MAX_ACTIVITIES_SHOWN: usize = 8;
 
-pub(super) async fn section(context: &RequestContext, endpoint: &EndpointRecord) -> Result<Markup> {
+pub(super) async fn section(context: &RequestContext, endpoint: &EndpointRecord) -> Result<Html> {
     let spec = &endpoint.spec;
     let variants = &endpoint.status.variants;
     let mut cards = Vec::new();

@@ -2,7 +2,7 @@
 //! warnings, the first rows, and a profile of each column.
 
 use api::{display, format_count};
-use maud::{Markup, html};
+use maud::{Html, html};
 use python::flow::Flow;
 
 use super::preview::{ColumnProfile, FlowPreview, HistogramBar};
@@ -16,7 +16,7 @@ const MAX_BAR_HEIGHT: u64 = 28;
 /// The horizontal distance from one bar to the next.
 const BAR_PITCH: usize = 10;
 
-pub(super) fn render(preview: &FlowPreview, flow: &Flow) -> Markup {
+pub(super) fn render(preview: &FlowPreview, flow: &Flow) -> Html {
     let failure = html! {
         @if let Some(error) = &preview.error {
             @let prefix = if error.step == 0 { "The data cannot be read".into() } else { format!("Step {} failed", error.step) };
@@ -53,7 +53,7 @@ pub(super) fn render(preview: &FlowPreview, flow: &Flow) -> Markup {
     }
 }
 
-fn profile_row(column: &ColumnProfile) -> Markup {
+fn profile_row(column: &ColumnProfile) -> Html {
     html! {
         tr {
             th scope="row" { (render_truncated(&column.name, MAX_CELL_CHARS)) }
@@ -71,7 +71,7 @@ fn profile_row(column: &ColumnProfile) -> Markup {
     }
 }
 
-fn histogram(bars: &[HistogramBar]) -> Markup {
+fn histogram(bars: &[HistogramBar]) -> Html {
     let max_count = bars.iter().map(|bar| bar.count).max().unwrap_or(0).max(1);
     let describe_bar = |bar: &HistogramBar| {
         format!("{}: {}", display::truncate(&bar.label, MAX_CELL_CHARS), bar.count)

@@ -3,7 +3,7 @@
 
 use std::sync::LazyLock;
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use python::flow::{FieldSchema, FlowSection, schema};
 use serde_json::{Value, json};
 
@@ -120,7 +120,7 @@ pub(super) fn render(
     part: &FlowPart,
     preview: &FlowPreview,
     rejected_form: Option<&FormFields>,
-) -> Markup {
+) -> Html {
     let flow = &draft.flow;
     let source_fields = schema().source.as_slice();
     let columns_after = |number: usize| preview.stages.get(number).map(|stage| &stage.columns);
@@ -208,7 +208,7 @@ pub(super) fn render(
 }
 
 /// Renders one field. `flow.js` hides it while its `when` condition is false.
-fn render_field(field: &FieldSchema, value: Option<&Value>, choices: &FormChoices<'_>) -> Markup {
+fn render_field(field: &FieldSchema, value: Option<&Value>, choices: &FormChoices<'_>) -> Html {
     let name = input_name(field);
     let label = capitalize(&field.name);
     let kind = field.kind.as_str();
@@ -268,7 +268,7 @@ fn render_field(field: &FieldSchema, value: Option<&Value>, choices: &FormChoice
 }
 
 /// Renders a type selector for each column.
-fn column_type_selectors(field: &FieldSchema, value: Option<&Value>, columns: &[Column]) -> Markup {
+fn column_type_selectors(field: &FieldSchema, value: Option<&Value>, columns: &[Column]) -> Html {
     let current_values = value.and_then(Value::as_object).cloned().unwrap_or_default();
     let stale_values =
         current_values.keys().filter(|name| columns.iter().all(|column| column.name != **name));

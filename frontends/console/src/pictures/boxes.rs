@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use api::chart::BoundingBox;
 use api::display::truncate;
 use api::format_count;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::{colour_classes, render_legend, truncation_note};
 
@@ -19,7 +19,7 @@ const FIRST_COLOUR: usize = 1;
 const LONG_SIDE_LENGTH: f32 = 300.0;
 
 /// Draws `boxes` over the JPEG at `image_url`.
-pub(super) fn draw(image_url: &str, size: [u32; 2], boxes: &[BoundingBox]) -> Markup {
+pub(super) fn draw(image_url: &str, size: [u32; 2], boxes: &[BoundingBox]) -> Html {
     let long_side = size[0].max(size[1]).max(1) as f32;
     let [width, height] = size.map(|side| {
         (side as f32 / long_side * LONG_SIDE_LENGTH).round().max(LONG_SIDE_LENGTH / 10.0)

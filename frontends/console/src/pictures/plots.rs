@@ -7,7 +7,7 @@ use api::chart::{MAX_CHART_POINTS, RocCurve};
 use api::display::{format_metric, truncate};
 use api::format_count;
 use history::axis::{Axis, AxisScale};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::{colour_classes, render_legend, truncation_note};
 use crate::scatter::ScatterPlot;
@@ -36,7 +36,7 @@ fn finite_points(points: &[[f32; 2]]) -> (Vec<usize>, Vec<Point>) {
     points.enumerate().filter(|(_, point)| is_finite(point)).unzip()
 }
 
-fn omitted_points_note(drawn_count: usize, total: usize) -> Markup {
+fn omitted_points_note(drawn_count: usize, total: usize) -> Html {
     let missing = total.min(MAX_CHART_POINTS) - drawn_count;
     html! {
         (truncation_note(MAX_CHART_POINTS, total, "points"))
@@ -61,7 +61,7 @@ fn draw_dots<'a>(
     scatter: &ScatterPlot,
     classes: &str,
     points: impl Iterator<Item = &'a Point>,
-) -> Markup {
+) -> Html {
     let positions =
         points.filter(|it| is_finite(it)).map(|point| scatter.to_coordinates(point[0], point[1]));
     let path: String = positions.map(|(x, y)| format!("M{x} {y}h0")).collect();
@@ -85,16 +85,16 @@ fn line_path<'a>(scatter: &ScatterPlot, points: impl Iterator<Item = &'a Point>)
     path
 }
 
-fn draw_horizontal_guide(scatter: &ScatterPlot, value: f64) -> Markup {
+fn draw_horizontal_guide(scatter: &ScatterPlot, value: f64) -> Html {
     let y = scatter.to_coordinates(0.0, value).1;
     html! { @if value.is_finite() { path.guide d={ "M" (ScatterPlot::LEFT) " " (y) "H" (ScatterPlot::RIGHT) } {} } }
 }
 
-fn draw_y_label(scatter: &ScatterPlot, name: &str) -> Markup {
+fn draw_y_label(scatter: &ScatterPlot, name: &str) -> Html {
     html! { text transform={ "translate(10 " (scatter.height / 2.0 + 10.0) ") rotate(-90)" } text-anchor="middle" { (truncate(name, 24)) } }
 }
 
-pub(super) fn draw_residuals(pairs: &[[f32; 2]]) -> Markup {
+pub(super) fn draw_residuals(pairs: &[[f32; 2]]) -> Html {
     let errors = finite_points(pairs)
         .1
         .into_iter()
@@ -121,7 +121,7 @@ pub(super) fn draw_residuals(pairs: &[[f32; 2]]) -> Markup {
     }
 }
 
-pub(super) fn draw_roc(all_curves: &[RocCurve]) -> Markup {
+pub(super) fn draw_roc(all_curves: &[RocCurve]) -> Html {
     let curves = &all_curves[..all_curves.len().min(MAX_CURVES)];
     let diagonal = [[0.0; 2], [1.0; 2]];
     let scatter = fit_axes(AxisScale::Linear, 340.0, diagonal.iter());
@@ -157,7 +157,7 @@ pub(super) fn draw_clusters(
     groups: &[u32],
     names: &[String],
     centres: &[[f32; 2]],
-) -> Markup {
+) -> Html {
     let (indices, points) = finite_points(all_points);
     let (_, centres) = finite_points(centres);
     let scatter = fit_axes(AxisScale::Linear, 340.0, points.iter().chain(&centres));
@@ -213,7 +213,7 @@ pub(super) fn draw_forecast(
     values: &[Option<f32>],
     start: usize,
     quantiles: &[(f32, Vec<f32>)],
-) -> Markup {
+) -> Html {
     // Keep the end of a long series, which is closest to the forecast.
     let skipped = values.len().saturating_sub(MAX_CHART_POINTS);
     // Step 0 is the last value before the forecast.
@@ -283,11 +283,7 @@ pub(super) fn draw_forecast(
     }
 }
 
-pub(super) fn draw_anomalies(
-    all_rows: &[(u64, f32, f32)],
-    feature: &str,
-    threshold: f32,
-) -> Markup {
+pub(super) fn draw_anomalies(all_rows: &[(u64, f32, f32)], feature: &str, threshold: f32) -> Html {
     let rows = limit_points(all_rows).iter().filter(|(_, _, score)| score.is_finite());
     let to_points = |&(row, value, score): &(u64, f32, f32)| {
         ([row as f64, f64::from(value)], [row as f64, f64::from(score)])

@@ -1,7 +1,7 @@
 //! Draws confusion matrices and bar charts as HTML tables, so that every value is readable.
 
 use api::{display, format_count};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::truncation_note;
 use crate::parts::{self, render_truncated};
@@ -11,7 +11,7 @@ const MAX_BARS: usize = 200;
 /// The number of cell shades that `pictures.css` defines.
 const SHADE_COUNT: f64 = 5.0;
 
-pub(super) fn draw_confusion_matrix(title: &str, labels: &[String], counts: &[Vec<u64>]) -> Markup {
+pub(super) fn draw_confusion_matrix(title: &str, labels: &[String], counts: &[Vec<u64>]) -> Html {
     let sum = |cells: &[u64]| cells.iter().fold(0_u64, |sum, cell| sum.saturating_add(*cell));
     let cell =
         |row: usize, column: usize| *counts.get(row).and_then(|it| it.get(column)).unwrap_or(&0);
@@ -51,7 +51,7 @@ pub(super) fn draw_confusion_matrix(title: &str, labels: &[String], counts: &[Ve
     }
 }
 
-pub(super) fn bars(title: &str, bars: &[(String, f32)]) -> Markup {
+pub(super) fn bars(title: &str, bars: &[(String, f32)]) -> Html {
     let visible_bars = &bars[..bars.len().min(MAX_BARS)];
     let finite_values =
         visible_bars.iter().map(|(_, value)| f64::from(*value)).filter(|it| it.is_finite());

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use api::job::ParallelConfig;
 use api::records::{Incident, InitialRank, JobStatus, Placement};
 use api::{Generation, WorkloadSpec, format_count};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::timeline::{collect_incidents, describe_source, incident_log_url};
 use crate::logs;
@@ -46,7 +46,7 @@ struct GangView<'a> {
 }
 
 impl GangView<'_> {
-    fn render_rank(&self, placement: &Placement, detail: &str) -> Markup {
+    fn render_rank(&self, placement: &Placement, detail: &str) -> Html {
         let generation = self.generation;
         let rank = placement.rank;
         let process = placement.started_as.unwrap_or(InitialRank { generation, rank });
@@ -82,7 +82,7 @@ impl GangView<'_> {
         }
     }
 
-    fn render_mesh(&self, parallel: &ParallelConfig) -> Markup {
+    fn render_mesh(&self, parallel: &ParallelConfig) -> Html {
         let ranks = self.placements.len();
         let pipeline = parallel.pipeline;
         let tensor = parallel.tensor.get();
@@ -111,7 +111,7 @@ impl GangView<'_> {
         }
     }
 
-    fn render_workers(&self) -> Markup {
+    fn render_workers(&self) -> Html {
         let mut workers: BTreeMap<_, Vec<_>> = BTreeMap::new();
         self.placements
             .iter()
@@ -129,7 +129,7 @@ fn format_gpus(placement: &Placement) -> String {
     if ids.is_empty() { String::new() } else { format!("GPU {}", ids.join(",")) }
 }
 
-pub(super) fn render_tab(id: &str, spec: &WorkloadSpec, status: &JobStatus) -> Markup {
+pub(super) fn render_tab(id: &str, spec: &WorkloadSpec, status: &JobStatus) -> Html {
     let (generation, placements) = match &status.timeline.last_gang {
         Some((generation, placements)) => (*generation, placements),
         None => (status.generation, &status.gang),

@@ -12,7 +12,7 @@ use api::tracking::{KIND_EXPERIMENT, KIND_LOGGED_MODEL, KIND_RUN};
 use api::{WorkloadSpec, format_count, now_ms};
 use coordinator_core::kinds::run::{AttributeSection, Run};
 use futures::StreamExt;
-use maud::{Markup, html};
+use maud::{Html, html};
 use tokio::time::{Instant, timeout_at};
 
 use super::timeline::{RunTimeline, collect_incidents, describe_source, incident_log_url};
@@ -110,7 +110,7 @@ pub(super) async fn fill_page(context: &RequestContext, run: &Run, page: &mut Pa
 
 /// Renders the same warnings as `cluster job`: how a rerun differs from its original, the warning
 /// in the job's status, and problems that the job's training rules found.
-fn render_warnings(run: &Run) -> Markup {
+fn render_warnings(run: &Run) -> Html {
     let status_warning = run.workload.as_ref().and_then(|(_, status)| status.warning.clone());
     let findings = run.workload.iter().flat_map(|(_, status)| status.findings());
     let messages = run
@@ -121,7 +121,7 @@ fn render_warnings(run: &Run) -> Markup {
     parts::warnings(messages)
 }
 
-fn render_rules(spec: &WorkloadSpec, status: &JobStatus) -> Markup {
+fn render_rules(spec: &WorkloadSpec, status: &JobStatus) -> Html {
     let rows = html! {
         @for verdict in &status.rules {
             @let stops_run = spec.rules().get(&verdict.rule).is_some_and(|rule| rule.stop);
@@ -149,7 +149,7 @@ fn render_rules(spec: &WorkloadSpec, status: &JobStatus) -> Markup {
 
 /// Renders the failure that happened first, as opposed to the failures that it caused in other
 /// ranks.
-async fn render_first_cause(context: &RequestContext, run: &Run) -> Markup {
+async fn render_first_cause(context: &RequestContext, run: &Run) -> Html {
     let Some((_, status)) = &run.workload else { return html! {} };
     let cause_and_incident = status.first_cause.as_ref().and_then(|cause| {
         Some((cause, collect_incidents(status).into_iter().find(|it| it.matches_failure(cause))?))
@@ -206,7 +206,7 @@ async fn read_latest_step(context: &RequestContext, run: &Run) -> Option<StepMet
     latest_step
 }
 
-fn render_stats(run: &Run, step: Option<&StepMetrics>) -> Markup {
+fn render_stats(run: &Run, step: Option<&StepMetrics>) -> Html {
     let duration =
         format_duration(run.ended_ms.unwrap_or_else(now_ms).saturating_sub(run.created_ms));
     let Some((spec, status)) = &run.workload else {
@@ -232,11 +232,7 @@ fn render_stats(run: &Run, step: Option<&StepMetrics>) -> Markup {
     }
 }
 
-fn render_progress(
-    status: &JobStatus,
-    step: Option<&StepMetrics>,
-    max_steps: Option<u64>,
-) -> Markup {
+fn render_progress(status: &JobStatus, step: Option<&StepMetrics>, max_steps: Option<u64>) -> Html {
     let checkpoint_step = status.checkpoint.as_ref().map(|checkpoint| checkpoint.step.0);
     let (current_step, final_step, note) = match (step, &status.model) {
         (Some(metrics), _) => (
@@ -263,7 +259,7 @@ fn render_progress(
 
 /// Returns the run's basic facts, with links to its owners and outputs. Deleted records are shown
 /// by id.
-async fn detail_rows(context: &RequestContext, run: &Run) -> Vec<(&'static str, Markup)> {
+async fn detail_rows(context: &RequestContext, run: &Run) -> Vec<(&'static str, Html)> {
     let link = |kind, id: &str, name: &str| html! { a href=(record_path(kind, id)) { (truncate(name, MAX_VALUE_CHARS)) } };
     let experiment = context
         .client
@@ -326,7 +322,7 @@ async fn detail_rows(context: &RequestContext, run: &Run) -> Vec<(&'static str, 
 }
 
 /// Renders a card of name-value rows, collapsing those after about `max_visible`.
-fn collapsible_card(title: &str, rows: Vec<(String, String)>, max_visible: usize) -> Markup {
+fn collapsible_card(title: &str, rows: Vec<(String, String)>, max_visible: usize) -> Html {
     let row = |(name, value): &(String, String)| {
         let short_value = truncate(value, MAX_VALUE_CHARS);
         (
@@ -349,7 +345,7 @@ fn collapsible_card(title: &str, rows: Vec<(String, String)>, max_visible: usize
     }
 }
 
-fn render_goodput(goodput: &Goodput) -> Markup {
+fn render_goodput(goodput: &Goodput) -> Html {
     let total = goodput.total_ms();
     let rows = goodput.breakdown().map(|(name, ms)| {
         let share = format!("{:.1} %", ms as f64 / total as f64 * 100.0);
@@ -358,7 +354,7 @@ fn render_goodput(goodput: &Goodput) -> Markup {
     html! { section.card #goodput { h2 { "Compute time breakdown" } (parts::definition_list(rows)) } }
 }
 
-fn render_nested_runs(parent: &Run, runs: &[Run], has_more: bool) -> Markup {
+fn render_nested_runs(parent: &Run, runs: &[Run], has_more: bool) -> Html {
     let rows = html! {
         @for run in runs {
             tr id={ "run-" (run.id) } {

@@ -3,7 +3,7 @@
 
 use api::records::{CheckpointRecord, Incident, JobStatus, Phase, PhaseChange};
 use api::{format_count, now_ms};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use crate::logs;
 use crate::page::{PageError, Result};
@@ -91,11 +91,7 @@ pub(super) fn describe_source(incident: &Incident) -> String {
 /// Links to the end of the failed process's log or, if there is no such process, to all logs at the
 /// time of the failure.
 pub(super) fn incident_log_url(id: &str, incident: &Incident) -> String {
-    logs::log_url(
-        id,
-        incident.process,
-        Some(incident.time_ms).filter(|_| incident.process.is_none()),
-    )
+    logs::log_url(id, incident.process, incident.process.is_none().then_some(incident.time_ms))
 }
 
 /// Converts the phase history to events. Each phase lasts until the next one starts.
@@ -214,7 +210,7 @@ impl RunTimeline {
 
     /// Renders one lane per event kind. Positions are percentages, so the chart fits any width
     /// without scaling its text.
-    pub(super) fn render_chart(&self) -> Markup {
+    pub(super) fn render_chart(&self) -> Html {
         let to_percent = |ms: u64| format!("{:.3}%", ms as f64 / self.duration_ms as f64 * 100.0);
         let lanes = EVENT_KINDS
             .iter()
@@ -257,7 +253,7 @@ impl RunTimeline {
     }
 
     /// Renders the chart and the event table, optionally filtered to `selected_type`.
-    pub(super) fn render_tab(&self, id: &str, selected_type: Option<&str>) -> Result<Markup> {
+    pub(super) fn render_tab(&self, id: &str, selected_type: Option<&str>) -> Result<Html> {
         if let Some(unknown_type) = selected_type
             .filter(|selected_type| EVENT_KINDS.iter().all(|(_, class, _)| class != selected_type))
         {

@@ -7,7 +7,7 @@ use api::protocol::query::{COMMON_FIELDS, Query, has_field};
 use api::tracking::RUN_KINDS;
 use coordinator_core::kinds;
 use history::curves::display_order;
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde_json::Value;
 
 use crate::page::{PageError, Result};
@@ -84,7 +84,7 @@ impl RunRow {
     }
 
     /// Renders a value as a human-readable table cell.
-    pub(super) fn render_cell(&self, field: &str, titles: &ExperimentTitles<'_>) -> Markup {
+    pub(super) fn render_cell(&self, field: &str, titles: &ExperimentTitles<'_>) -> Html {
         let content = match field {
             "created" | "ended" => self.milliseconds(field).map(parts::time_ago),
             "duration" => self.milliseconds(field).map(|ms| html! { (parts::format_duration(ms)) }),

@@ -4,7 +4,7 @@
 use api::now_ms;
 use api::protocol::query::{Condition, Operator, Query};
 use api::spec::command::{BUILD_MODULE, COHORT_PYTHON_PACKAGE, KIND_COMMAND};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::{PATH, read_rows, selection_params};
 use crate::context::{FormFields, RequestContext};
@@ -103,7 +103,7 @@ impl HiddenRuns {
 
     /// Renders the newest tuning jobs and a note about the hidden runs. The markup is empty if
     /// there are none.
-    pub(super) async fn render_notice(&self, context: &RequestContext) -> Result<Markup> {
+    pub(super) async fn render_notice(&self, context: &RequestContext) -> Result<Html> {
         if self.parents.is_empty() && self.builds.is_empty() {
             return Ok(html! {});
         }

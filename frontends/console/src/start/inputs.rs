@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use api::JobSpec;
 use api::schema::{AlgorithmSchema, Engine, Hyperparameter, HyperparameterKind};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use crate::context::FormFields;
 use crate::page::{PageError, Result};
@@ -54,7 +54,7 @@ impl FormInput {
         Self { options: options.into_iter().map(|it| it.to_string()).collect(), ..self }
     }
 
-    pub(super) fn render(&self, form: &FormFields) -> Markup {
+    pub(super) fn render(&self, form: &FormFields) -> Html {
         let submitted_value = form.get(&self.key);
         let placeholder =
             if self.placeholder.is_empty() { &self.default } else { &self.placeholder };
@@ -106,7 +106,7 @@ impl FormInput {
 }
 
 /// Renders inputs in a grid, with the advanced ones collapsed under `summary`.
-pub(super) fn render_grid(inputs: &[FormInput], form: &FormFields, summary: &str) -> Markup {
+pub(super) fn render_grid(inputs: &[FormInput], form: &FormFields, summary: &str) -> Html {
     let (advanced_inputs, basic_inputs): (Vec<_>, Vec<_>) =
         inputs.iter().partition(|it| it.is_advanced);
     html! {

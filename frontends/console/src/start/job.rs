@@ -19,7 +19,7 @@ use coordinator_core::kinds::tuning::Tuning;
 use coordinator_core::kinds::tuning::{TRIAL_TAG, TUNING_TAG};
 use coordinator_core::kinds::{Kind, workload};
 use coordinator_core::permissions::{self, AccessRequest};
-use maud::{Markup, html};
+use maud::{Html, html};
 use python::LibraryAlgorithm;
 use requests::library;
 use requests::options::name_with_random_suffix;
@@ -39,7 +39,7 @@ const WARNED_FIELD: &str = "warned";
 const EXAMPLE_JOB_FILE: &str = "name = \"churn\"\nalgorithm = \"xgboost\"\n\n[channels]\ntrain = { uri = \"s3://bucket/train.csv\" }\n\n[hyperparameters]\nlabel = \"churned\"";
 
 /// Renders a run's "Rerun" and "Tune" buttons.
-pub(crate) fn rerun_buttons(context: &RequestContext, run: &Run) -> Markup {
+pub(crate) fn rerun_buttons(context: &RequestContext, run: &Run) -> Html {
     let form_url = |path| FormFields::default().with("run", Some(&run.id)).to_url(path);
     let can_rerun = match &run.workload {
         Some((WorkloadSpec::Command(command), _)) => {

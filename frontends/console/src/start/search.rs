@@ -7,7 +7,7 @@ use api::schema::{AlgorithmSchema, Hyperparameter, HyperparameterKind};
 use api::space::SearchSpace;
 use api::{JobSpec, Name, WorkloadSpec};
 use coordinator_core::kinds::tuning::{self, TrialDefinition, TrialTemplate, TuningSpec};
-use maud::{Markup, html};
+use maud::{Html, html};
 use requests::search::DEFAULT_OBJECTIVE;
 
 use super::inputs::{FormInput, render_grid};
@@ -103,7 +103,7 @@ impl SearchInputs {
         FormFields(ranges.collect()).with(SEARCHED_FIELD, preselected_name.copied())
     }
 
-    pub(super) fn render(&self, form: &FormFields) -> Markup {
+    pub(super) fn render(&self, form: &FormFields) -> Html {
         let is_checked =
             |it: &Hyperparameter| form.get_all(SEARCHED_FIELD).any(|name| name == it.name);
         let parameters = self.ranges.iter().map(|(it, _)| it);

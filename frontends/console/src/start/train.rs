@@ -15,7 +15,7 @@ use coordinator_core::kinds::pipeline::{
     KIND_PIPELINE_RUN, Pipeline, PipelineRun, PipelineRunSpec,
 };
 use coordinator_core::permissions::{AccessRequest, project_of};
-use maud::{Markup, html};
+use maud::{Html, html};
 use python::automl::{AutoMlRequest, DEFAULT_TIME_LIMIT_SECONDS, METRICS, PROBLEM_TYPES};
 use requests::training::TrainingPipeline;
 
@@ -179,7 +179,7 @@ impl TrainForm {
         }
     }
 
-    fn render_column_checkboxes(&self, form: &FormFields, key: &str, title: &str) -> Markup {
+    fn render_column_checkboxes(&self, form: &FormFields, key: &str, title: &str) -> Html {
         let checked_columns = self.selected_columns(form, key);
         html! {
             @if !self.columns.is_empty() {

@@ -69,6 +69,7 @@ pub(super) fn new_hasher(is_wanted: impl Fn(&str) -> bool) -> ChecksumHasher {
         crc64nvme: crc64nvme.then(Default::default),
         sha1: sha1.then(Default::default),
         sha256: sha256.then(Default::default),
+        ..Default::default()
     }
 }
 

@@ -10,19 +10,17 @@ use axum::http::{HeaderValue, Method, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use gateway::RequestId;
 use s3s::auth::{S3Auth, SecretKey};
-use s3s::config::{S3Config, StaticConfigProvider};
 use s3s::service::{S3Service, S3ServiceBuilder};
 use s3s::{S3Result, s3_error};
 use store::{BucketBackend, SigningKeys};
 use tracing::Instrument;
 
-use super::access::{
-    AccessControl, INVALID_KEY_MESSAGE, MAX_XML_BYTES, S3RequestContext, is_for_store,
-};
+use super::access::{AccessControl, INVALID_KEY_MESSAGE, S3RequestContext, is_for_store};
 use super::built_in::{self, JumpStartObjects};
 use super::forward::S3Proxy;
 use super::members::{self, ENCRYPTION_HEADER};
 use super::objects::LocalBuckets;
+use super::request_config::{self, COPY_SOURCE_HEADER, REQUEST_CONFIG, RequestConfigProvider};
 use super::server::UnquotedETag;
 use super::settings::SettingsRoute;
 use super::store_bucket::StoreBucket;
@@ -45,9 +43,7 @@ pub(crate) struct S3Frontend {
 impl S3Frontend {
     pub(crate) fn new(api: &ApiContext) -> io::Result<Self> {
         let build = |mut service: S3ServiceBuilder| {
-            let mut config = S3Config::default();
-            config.xml_max_body_size = MAX_XML_BYTES;
-            service.set_config(Arc::new(StaticConfigProvider::new(Arc::new(config))));
+            service.set_config(Arc::new(RequestConfigProvider));
             service.set_auth(SecretKeyProvider(api.options.keys.clone()));
             service.set_access(AccessControl);
             service.build()
@@ -119,11 +115,15 @@ impl S3Frontend {
         request.extensions_mut().insert(Arc::clone(&context));
         let method = request.method().to_string();
         let (mut head, body) = request.into_parts();
+        let has_sent_copy_source = head.headers.contains_key(COPY_SOURCE_HEADER);
         members::copy_url_members(&head.uri, &mut head.headers);
+        let config = request_config::config_for(&head.headers, has_sent_copy_source);
+
         let token = RequestSignature::from_headers(&head.headers)
             .and_then(|it| it.token_for_s3(&self.api.options.keys, &head));
         let request = Request::from_parts(head, body).map(s3s::Body::http_body_unsync);
-        let response = TOKEN.scope(token, service.call(request)).await;
+        let response =
+            TOKEN.scope(token, REQUEST_CONFIG.scope(config, service.call(request))).await;
         let mut response = response.map_err(|error| ApiError::validation(format!("{error:?}")))?;
 
         match response.status() {

@@ -230,19 +230,21 @@ pub(super) fn copy_url_members(uri: &Uri, headers: &mut HeaderMap) {
     }
 }
 
+/// Formats a time as the value of a header.
+pub(super) fn format_time(time: &s3s::dto::Timestamp, format: TimestampFormat) -> Option<String> {
+    let mut text = Vec::new();
+    time.format(format, &mut text).ok()?;
+    String::from_utf8(text).ok()
+}
+
 /// Returns the headers that a `PutObject` with the fields of this HTML form would have.
 pub(super) fn form_members(form: &PutObjectInput) -> HeaderMap {
-    let format_time = |time: &Option<s3s::dto::Timestamp>, format| {
-        let mut text = Vec::new();
-        time.as_ref()?.format(format, &mut text).ok()?;
-        String::from_utf8(text).ok()
-    };
     let format_condition = |condition: &Option<s3s::dto::ETagCondition>| {
         let value = condition.as_ref()?.to_http_header().ok()?;
         value.to_str().ok().map(str::to_owned)
     };
-    let expires = format_time(&form.expires, TimestampFormat::HttpDate);
-    let retain_until = format_time(&form.object_lock_retain_until_date, TimestampFormat::DateTime);
+    let retain_until = form.object_lock_retain_until_date.as_ref();
+    let retain_until = retain_until.and_then(|it| format_time(it, TimestampFormat::DateTime));
     let if_match = format_condition(&form.if_match);
     let if_none_match = format_condition(&form.if_none_match);
 
@@ -253,7 +255,7 @@ pub(super) fn form_members(form: &PutObjectInput) -> HeaderMap {
         ("content-language", form.content_language.as_deref()),
         ("content-md5", form.content_md5.as_deref()),
         ("content-type", form.content_type.as_deref()),
-        ("expires", expires.as_deref()),
+        ("expires", form.expires.as_deref()),
         ("if-match", if_match.as_deref()),
         ("if-none-match", if_none_match.as_deref()),
         ("x-amz-acl", form.acl.as_ref().map(|it| it.as_str())),

@@ -114,7 +114,7 @@ impl S3 for LocalBuckets {
             let metadata = self.bucket_path(&name).ok()?.metadata().ok()?;
             let creation_date =
                 metadata.created().or(metadata.modified()).ok().map(Timestamp::from);
-            Some(Bucket { name: Some(name), creation_date, bucket_region: None })
+            Some(Bucket { name: Some(name), creation_date, ..Default::default() })
         });
         reply(ListBucketsOutput {
             buckets: Some(buckets.collect()),
@@ -213,13 +213,15 @@ impl S3 for LocalBuckets {
     }
 
     async fn head_object(&self, request: S3Request<HeadObjectInput>) -> S3Reply<HeadObjectOutput> {
+        let expires = request.input.response_expires.as_ref();
         let overridden_headers = HeadObjectOutput {
             cache_control: request.input.response_cache_control.clone(),
             content_disposition: request.input.response_content_disposition.clone(),
             content_encoding: request.input.response_content_encoding.clone(),
             content_language: request.input.response_content_language.clone(),
             content_type: request.input.response_content_type.clone(),
-            expires: request.input.response_expires.clone(),
+            expires: expires
+                .and_then(|it| super::members::format_time(it, TimestampFormat::HttpDate)),
             ..Default::default()
         };
         let request = request.map_input(|input| GetObjectInput {

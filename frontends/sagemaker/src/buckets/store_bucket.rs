@@ -112,7 +112,7 @@ impl S3 for StoreBucket {
         let buckets = names.into_iter().map(|name| Bucket {
             name: Some(name),
             creation_date: fixed_timestamp(),
-            bucket_region: None,
+            ..Default::default()
         });
         let buckets = Some(buckets.collect());
         Ok(S3Response::new(ListBucketsOutput {

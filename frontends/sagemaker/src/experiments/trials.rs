@@ -273,14 +273,14 @@ pub(super) async fn set_association(
             catalog.find_by_default_group(name).any(|(_, it)| it.id == trial_experiment_id)
                 || (runs::is_created_by_sagemaker(&run) && !previous_value.is_null());
         let new_experiment = if is_joining {
-            Some(trial_experiment_id).filter(|_| run.experiment == DEFAULT_EXPERIMENT)
+            (run.experiment == DEFAULT_EXPERIMENT).then_some(trial_experiment_id)
         } else {
             let mut experiment_ids = explicit_trials(&run).map(|(other, _)| other);
             let next_experiment = experiment_ids
                 .find(|other| *other != trial_experiment_id && catalog.get(other).is_some());
-            Some(next_experiment.unwrap_or(DEFAULT_EXPERIMENT)).filter(|_| {
-                leaves_experiment && names.is_empty() && run.experiment == trial_experiment_id
-            })
+            let must_move =
+                leaves_experiment && names.is_empty() && run.experiment == trial_experiment_id;
+            must_move.then_some(next_experiment.unwrap_or(DEFAULT_EXPERIMENT))
         };
 
         let list = (!names.is_empty()).then(|| format!(",{},", names.join(",")));

@@ -4,8 +4,6 @@
 //! A message consists of the total length, the header length, a CRC-32 of both lengths, the
 //! headers, the payload, and a CRC-32 of everything before it.
 
-use std::convert::Infallible;
-
 use axum::body::Body;
 use futures::{StreamExt, stream};
 use serde_json::json;
@@ -29,7 +27,7 @@ pub(super) fn encode_stream(body: Body, error_prefix: String) -> Body {
             }
             Err(error) => (stream_error(&format!("{error_prefix}: {error}")), None),
         };
-        Some((Ok::<_, Infallible>(events), state))
+        Some((Ok::<_, !>(events), state))
     }))
 }
 

@@ -124,7 +124,8 @@ fn unpack_curve(mut bytes: &[u8]) -> Option<Curve> {
             is_replaced: take_bytes(bytes)? != [0],
         })
     };
-    let last = Some(take_point(&mut bytes)?).filter(|_| count > 0);
+    let last_point = take_point(&mut bytes)?;
+    let last = (count > 0).then_some(last_point);
     let mut points = Vec::with_capacity(bytes.len() / POINT_BYTES);
     while !bytes.is_empty() {
         points.push(take_point(&mut bytes)?);

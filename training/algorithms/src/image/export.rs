@@ -263,7 +263,7 @@ mod tests {
             let shape = vec![17, 18, 3];
             InferenceRequest::Image(ImageInput::Pixels { values, shape })
         };
-        let requests = planar.chunks_exact(3 * 17 * 18).map(request).collect();
+        let requests = planar.chunks(3 * 17 * 18).map(request).collect();
 
         let mut predictor =
             ImageClassification.predictor(&descriptor, &weights, &ops::Device::Cpu).expect("loads");

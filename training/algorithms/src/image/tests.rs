@@ -190,8 +190,7 @@ fn predictions_keep_order_and_bad_requests_fail_individually() {
         microbatch(&test_geometry([8, 8, 1], 4, PIXEL_MEAN, PIXEL_STD), 32).input.features();
     // Undo the normalization, because the predictor applies it itself.
     let raw_pixels = tensor_into_vec(images * 2.0 + 0.5);
-    let mut requests: Vec<InferenceRequest> =
-        raw_pixels.chunks_exact(64).map(pixel_request).collect();
+    let mut requests: Vec<InferenceRequest> = raw_pixels.chunks(64).map(pixel_request).collect();
     requests.insert(5, pixel_request(&[0.0; 63]));
     requests.insert(9, InferenceRequest::Image(ImageInput::Encoded(b"no image".to_vec())));
 

@@ -107,7 +107,7 @@ impl ForestConfig {
         let trees = trees.zip(cuts.par_chunks(2 * self.samples)).map(|(points, cuts)| {
             let mut points = self.to_padded_points(points, self.dimensions());
             points.iter_mut().for_each(|value| *value = value.clamp(-MAX_MAGNITUDE, MAX_MAGNITUDE));
-            let mut cuts = cuts.chunks_exact(2);
+            let mut cuts = cuts.as_chunks::<2>().0.iter();
             RandomCutTree::grow(&points, self.padded_width(), |_, _| {
                 cuts.next().map(|cut| Cut { feature: cut[0] as u32, value: cut[1] })
             })

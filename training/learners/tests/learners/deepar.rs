@@ -20,8 +20,10 @@ fn shop_series(shop_series: u64, length: usize, feature_length: usize) -> (Value
     let true_values: Vec<f64> =
         (0..200).map(|day| scale * (10.0 + weekend_effect(day) + 6.0 * promotions[day])).collect();
 
-    let add_noise =
-        |value: &f64| Some(value + 0.3 * scale * rng.normal()).filter(|_| rng.uniform() > 0.1);
+    let add_noise = |value: &f64| {
+        let noisy_value = value + 0.3 * scale * rng.normal();
+        (rng.uniform() > 0.1).then_some(noisy_value)
+    };
     let target: Vec<_> = true_values[..length].iter().map(add_noise).collect();
     let record = json!({"start": "2024-01-01", "target": target, "cat": [shop_series % 2], "dynamic_feat": [promotions[..feature_length]]});
     (record, true_values)

@@ -159,7 +159,7 @@ fn parse_record(message: &[u8], position: u64, chunk: &mut ChunkBuilder<'_>) -> 
             Some(())
         })?;
         for_each_field(value, |kind, bytes| {
-            *tensor = Some((kind, bytes)).filter(|_| name == b"values").or(*tensor);
+            *tensor = (name == b"values").then_some((kind, bytes)).or(*tensor);
             Some(())
         })
     })?;

@@ -142,8 +142,7 @@ pub fn norm(block_sums: &[f64]) -> f64 {
 /// Sums the squares in eight accumulators, so that the compiler can vectorize without reordering.
 fn block_sum(block: &[f32]) -> f64 {
     let mut accumulators = [0f64; 8];
-    let chunks = block.chunks_exact(8);
-    let tail = chunks.remainder();
+    let (chunks, tail) = block.as_chunks::<8>();
     for chunk in chunks {
         for (sum, value) in accumulators.iter_mut().zip(chunk) {
             *sum += f64::from(*value) * f64::from(*value);

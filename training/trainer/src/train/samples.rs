@@ -55,7 +55,7 @@ impl StepSamples {
     /// Fails if a completed epoch did not see every sample exactly once.
     pub fn update_tally(&self, tally: &mut SampleTally, sums: &[f64]) -> Result<(), String> {
         let mut updated = *tally;
-        for (epoch, sums) in self.epochs().zip(sums.chunks_exact(SUMS_PER_EPOCH)) {
+        for (epoch, sums) in self.epochs().zip(sums.as_chunks::<SUMS_PER_EPOCH>().0) {
             if epoch != updated.epoch {
                 return Err(format!(
                     "step at sample {} has samples of epoch {epoch}, the ledger is in epoch {}",

@@ -8,7 +8,6 @@
 #![allow(unsafe_code, reason = "the server's socket is inherited as a number")]
 
 use std::collections::VecDeque;
-use std::convert::Infallible;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write};
 use std::os::fd::{AsRawFd, FromRawFd, RawFd};
@@ -112,7 +111,7 @@ fn write_epochs(
     source: &PipeSource,
     channel_path: &Path,
     open_pipe: &mut Option<File>,
-) -> io::Result<Infallible> {
+) -> io::Result<!> {
     let mut epoch = 0;
     loop {
         // The next pipe must exist by the time the program reaches the end of this one.

@@ -4,7 +4,6 @@
 //! it survives a failure or a killed process, and is evicted like any entry if nobody comes back.
 
 use std::collections::BTreeSet;
-use std::convert::Infallible;
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -103,7 +102,7 @@ impl LayerDownloads {
         result.map_err(|error| layer_error(number, &error))
     }
 
-    async fn print_progress(&self, image_name: &str, total_bytes: u64) -> Infallible {
+    async fn print_progress(&self, image_name: &str, total_bytes: u64) -> ! {
         let started_at = Instant::now();
         loop {
             // The total is too low if the manifest omits the sizes.

@@ -1,7 +1,6 @@
 //! A mock metadata server for AWS, GCP and Azure. It speaks the real protocols and rejects the same
 //! requests as the real servers. The worker's integration tests use it too.
 
-use std::convert::Infallible;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -142,7 +141,7 @@ async fn serve(
             if let Some(etag) = etag {
                 response = response.header("etag", etag);
             }
-            Ok::<_, Infallible>(response.body(text).expect("a response"))
+            Ok::<_, !>(response.body(text).expect("a response"))
         }
     });
 

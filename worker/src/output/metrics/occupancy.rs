@@ -30,7 +30,7 @@ impl FolderOccupancy {
 
         let is_first = lock.try_lock()?;
         file.write_all(b".")?;
-        let length_if_alone = Some(file.stream_position()?).filter(|_| is_first);
+        let length_if_alone = is_first.then_some(file.stream_position()?);
         lock.lock_shared()?;
         Ok(Self { lock, length_if_alone })
     }

@@ -34,7 +34,7 @@ pub(crate) async fn clean_up_deleted(
     on_finished: impl Fn(&Name),
 ) {
     let mut leader = ClusterClient::new(leader);
-    for round in 0_u64.. {
+    for round in 0..u64::MAX {
         for (id, age) in folders.unused_folders() {
             let is_due = age < RECENT_USE_WINDOW || round % FULL_SCAN_ROUNDS == 0;
             if !is_due {

@@ -4,7 +4,6 @@
 //! is a manifest of saved files, and a *spare* is a standby process. A *view* gives access to files
 //! as a process sees them.
 
-use std::convert::Infallible;
 use std::fs;
 use std::path::Path;
 use std::sync::Arc;
@@ -314,7 +313,7 @@ impl RunFolderLease {
 
     /// Keeps a link into a streamed channel whose store is down from blocking the other files. A
     /// program that has run to completion does wait, because its results must be complete.
-    fn stream_watchdog(&self) -> impl Future<Output = Infallible> + use<> {
+    fn stream_watchdog(&self) -> impl Future<Output = !> + use<> {
         let views = Vec::from_iter(lock(&self.run.views).values().flatten().map(Arc::downgrade));
         // A stop that arrives after the exit must not cost a finished program its results.
         let was_stopped = self.stop_requested.load(Ordering::Relaxed);
@@ -398,8 +397,8 @@ impl RunFolderLease {
         let has_failed = worst_outcome.is_some_and(|(_, outcome)| outcome > ExitOutcome::Stopped);
         // Ignore failures in earlier generations. The processes that continued have accepted the
         // files as they are.
-        let mut exits =
-            Some(std::mem::take(&mut *lock(&run.exits))).filter(|_| has_failed).unwrap_or_default();
+        let recorded_exits = std::mem::take(&mut *lock(&run.exits));
+        let mut exits = if has_failed { recorded_exits } else { Default::default() };
         exits.has_failed = has_failed;
         let exits = Arc::new(exits);
         *lock(&run.backlog.final_exits) = Arc::clone(&exits);

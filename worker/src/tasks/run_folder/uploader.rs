@@ -44,7 +44,7 @@ pub(crate) async fn upload_queued(
     token: Secret,
 ) {
     let mut leader = ClusterClient::new(leader);
-    for round in 0_u64.. {
+    for round in 0..u64::MAX {
         let queue = lock(&folders.pending.queue).clone();
         for pending in queue {
             let task = &pending.task;

@@ -133,7 +133,7 @@ impl ReportValidator {
                     let decrement = |count: u32| count.checked_sub(1);
                     return Ok(link
                         .pending_flight_requests
-                        .fetch_update(ordering, ordering, decrement)
+                        .try_update(ordering, ordering, decrement)
                         .is_ok());
                 }
             }

@@ -1,7 +1,6 @@
 //! While a command waits for the store, reports that to the leader and the log, and records the unsaved results on
 //! this host.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -30,7 +29,7 @@ pub(super) struct StoreWaitMonitor {
 
 impl StoreWaitMonitor {
     /// Reports store delays while the run folders are prepared. Runs until dropped.
-    pub(super) async fn monitor_preparation(&self) -> Infallible {
+    pub(super) async fn monitor_preparation(&self) -> ! {
         loop {
             sleep(POLL_INTERVAL).await;
             if self.folders.is_restore_delayed() {

@@ -4,7 +4,6 @@
 //! of rank 0 writes the imports of its fork servers to the store, and the spare's worker starts
 //! the same servers. The list has one record per line, without the process's environment.
 
-use std::convert::Infallible;
 use std::future::pending;
 use std::time::{Duration, Instant};
 
@@ -39,7 +38,7 @@ impl StandbyRole {
         store: &Store,
         lease: &ServerLease,
         report_ready: impl FnOnce(),
-    ) -> Infallible {
+    ) -> ! {
         match self {
             Self::None => {}
             Self::Publisher => publish_imports(store, lease).await,

@@ -48,9 +48,7 @@ impl FillerFile {
     pub async fn fill(&mut self) {
         let mut chunk = vec![0; CHUNK_BYTES];
         while self.remaining_bytes > 0 {
-            chunk.chunks_exact_mut(8).for_each(|word| {
-                word.copy_from_slice(&self.rng.next_u64().to_le_bytes());
-            });
+            chunk.as_chunks_mut().0.fill_with(|| self.rng.next_u64().to_le_bytes());
 
             let length = (self.remaining_bytes).min(CHUNK_BYTES as u64);
             // Stop at any error. A full disk is the goal, and any other error just leaves the file

@@ -1,7 +1,6 @@
 //! Shows the last output of a model server that exits during `cluster deploy`. The endpoint's status
 //! has only the exit code, because the server writes directly to the log.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use api::Name;
@@ -19,10 +18,7 @@ const MAX_LINES: u64 = 10;
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Prints the output once, since a restarted server usually fails the same way. Never returns.
-pub(super) async fn print_first_exit(
-    client: &ClusterClient,
-    endpoint: &EndpointRecord,
-) -> Infallible {
+pub(super) async fn print_first_exit(client: &ClusterClient, endpoint: &EndpointRecord) -> ! {
     let since_ms = endpoint.status.modified_ms;
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -33,7 +29,7 @@ pub(super) async fn print_first_exit(
                 for line in lines {
                     eprintln!("  {line}");
                 }
-                return std::future::pending().await;
+                std::future::pending::<!>().await;
             }
         }
     }

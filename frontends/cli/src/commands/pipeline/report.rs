@@ -1,7 +1,6 @@
 //! Shows the steps of a pipeline, and the progress of a run.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::time::Duration;
 
 use api::ExitClass;
@@ -147,12 +146,7 @@ fn warning_lines<'a>(name: &'a str, step: &'a StepStatus) -> impl Iterator<Item 
 
 /// Prints why steps wait, whenever a reason changes. Prints JSON events if `json` is set, and
 /// otherwise lines above the progress bar.
-async fn print_wait_reasons(
-    client: &ClusterClient,
-    bar: &ProgressBar,
-    id: &str,
-    json: bool,
-) -> Infallible {
+async fn print_wait_reasons(client: &ClusterClient, bar: &ProgressBar, id: &str, json: bool) -> ! {
     let mut reported_reasons = BTreeMap::new();
     loop {
         let Some(wait_reasons) = follow::poll_wait_reasons(client).await else { continue };

@@ -1,6 +1,5 @@
 //! Presents the training job's report.json in the terminal and as an HTML page.
 
-use std::convert::Infallible;
 use std::time::{Duration, Instant};
 
 use client::ClusterClient;
@@ -216,7 +215,7 @@ pub(super) async fn report_trial_progress(
     client: &ClusterClient,
     bar: &ProgressBar,
     run: &str,
-) -> Infallible {
+) -> ! {
     let mut printed_trials = 0;
     let mut printed_best = String::new();
     let mut printed_at = Instant::now();
