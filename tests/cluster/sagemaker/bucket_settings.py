@@ -122,6 +122,7 @@ s3.create_bucket(
 same(s3.get_bucket_tagging(**BUCKET)["TagSet"], TAGS)
 same(s3.get_bucket_ownership_controls(**BUCKET)["OwnershipControls"], ownership)
 s3.delete_bucket(**BUCKET)
+refused("InvalidBucketName", s3.create_bucket, Bucket="My_Bucket")
 refused("Object Lock", s3.create_bucket, **BUCKET, ObjectLockEnabledForBucket=True)
 refused("404", s3.head_bucket, **BUCKET)
 

@@ -14,14 +14,22 @@ unsafe extern "C" {
 
 /// The index of `mi_option_purge_delay` in `mimalloc.h`. The option's value is in milliseconds.
 const PURGE_DELAY_OPTION: c_int = 15;
+/// The index of `mi_option_arena_purge_mult`, which multiplies the delay for large blocks.
+const ARENA_PURGE_FACTOR_OPTION: c_int = 24;
+/// The index of `mi_option_allow_thp`. With its default of 2, only whole huge pages are returned.
+const ALLOW_HUGE_PAGES_OPTION: c_int = 43;
 
 /// Makes the allocators return freed memory promptly. Child processes do not inherit this. Requires
 /// a Tokio runtime.
 pub fn keep_heap_small() {
     // With the default delay of one second, small allocations land in a large freed block and keep
     // all of it resident.
-    // SAFETY: this only stores a number, which other threads may read as the old or the new one.
-    unsafe { mi_option_set(PURGE_DELAY_OPTION, 10) };
+    // SAFETY: each call only stores a number, which other threads may read as the old or the new one.
+    unsafe {
+        mi_option_set(PURGE_DELAY_OPTION, 10);
+        mi_option_set(ARENA_PURGE_FACTOR_OPTION, 1);
+        mi_option_set(ALLOW_HUGE_PAGES_OPTION, 1);
+    }
     avoid_huge_pages();
     #[cfg(target_env = "gnu")]
     trim_glibc_heap();

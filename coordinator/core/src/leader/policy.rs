@@ -351,10 +351,10 @@ impl Leader {
                 let previous_replicas = previous_replicas.copied().collect();
                 let listen = spec.listen;
 
-                let is_outdated_neighbour =
+                let is_outdated_on_same_worker =
                     |other: &Placement| other.worker == placement.worker && !spec.matches_placement(other);
                 let replaces_local_replica =
-                    spec.matches_placement(placement) && workload.gang().iter().any(is_outdated_neighbour);
+                    spec.matches_placement(placement) && workload.gang().iter().any(is_outdated_on_same_worker);
 
                 let schedulable_workers = self.workers.values().filter(|worker| worker.accepts_tasks());
                 let hosts: BTreeSet<&String> = schedulable_workers.map(|worker| &worker.host).collect();

@@ -27,6 +27,7 @@ use super::access::{
 use super::checksums;
 use super::conversions::{store_to_s3_error, to_s3_body};
 use super::members::OWNER_HEADERS;
+use super::request_config::has_valid_path;
 use super::settings::{Review, ServerChange, Setting, tags_of_new_bucket};
 use crate::context::AWS_ACCOUNT_ID;
 
@@ -343,7 +344,7 @@ async fn delete(relay: &S3Relay, path_and_query: String) -> S3Result<()> {
 #[async_trait::async_trait]
 impl S3Route for S3Proxy {
     fn is_match(&self, _: &Method, uri: &Uri, _: &HeaderMap, _: &mut Extensions) -> bool {
-        uri.path() != "/" && !is_for_store(uri.path())
+        uri.path() != "/" && !is_for_store(uri.path()) && has_valid_path(uri)
     }
 
     /// Defers to `call`, which authorizes the request and also audits unsigned ones.

@@ -3,14 +3,11 @@
 
 use std::sync::Arc;
 
-use axum::http::HeaderMap;
+use axum::http::{HeaderMap, Uri};
+use percent_encoding::percent_decode_str;
 use s3s::config::{S3Config, S3ConfigProvider};
 
-use super::access::MAX_XML_BYTES;
-
-/// Turns an upload into a copy. If it could be added to a presigned URL's request, the holder of
-/// the URL could copy every object that the signer may read.
-pub(super) const COPY_SOURCE_HEADER: &str = "x-amz-copy-source";
+use super::access::{COPY_SOURCE_HEADER, MAX_XML_BYTES};
 
 tokio::task_local! {
     /// The configuration for the current request.
@@ -26,8 +23,10 @@ impl S3ConfigProvider for RequestConfigProvider {
     }
 }
 
-/// Returns the configuration for a request with these headers. They need no signature, except for a
-/// copy source that the client has sent as a header instead of in a signed URL.
+/// Returns the configuration for a request with these headers.
+///
+/// The signature need not cover `x-amz-*` headers, except for a copy source that the client has sent
+/// as a header. With that, the holder of an upload URL could copy any object that the signer reads.
 pub(super) fn config_for(headers: &HeaderMap, has_sent_copy_source: bool) -> Arc<S3Config> {
     let must_be_signed = |name: &str| has_sent_copy_source && name == COPY_SOURCE_HEADER;
     let names = headers.keys().map(|name| name.as_str());
@@ -36,6 +35,13 @@ pub(super) fn config_for(headers: &HeaderMap, has_sent_copy_source: bool) -> Arc
     let mut config = common_config();
     config.unsigned_amz_header_allowlist = exempt_names.map(str::to_owned).collect();
     Arc::new(config)
+}
+
+/// Returns whether the bucket's name and the key are valid. `s3s` checks this only for requests that
+/// no custom route takes, so a route must leave the others to it.
+pub(super) fn has_valid_path(uri: &Uri) -> bool {
+    let path = percent_decode_str(uri.path()).decode_utf8();
+    path.is_ok_and(|path| s3s::path::parse_path_style(&path).is_ok())
 }
 
 fn common_config() -> S3Config {

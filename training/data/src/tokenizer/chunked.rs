@@ -239,24 +239,18 @@ mod tests {
             serde_json::from_value(normalizer).expect("a normalizer");
         let pre_tokenizer: Option<tokenizers::PreTokenizerWrapper> =
             serde_json::from_value(pre_tokenizer).expect("a pre-tokenizer");
-        tokenizer
-            .with_normalizer(normalizer)
-            .expect("normalizes")
-            .with_pre_tokenizer(pre_tokenizer);
+        tokenizer.with_normalizer(normalizer).with_pre_tokenizer(pre_tokenizer);
 
         let mut rng = TestRng(1);
         let texts = (0..40).map(|_| random_text(&mut rng, 500));
         tokenizer.train(&mut trainer.into(), texts).expect("trains");
 
         tokenizer
-            .add_special_tokens([AddedToken::from("<s>", true), AddedToken::from("</s>", true)])
-            .expect("adds tokens");
-        tokenizer
-            .add_tokens([
-                AddedToken::from("\n\n", false).normalized(false),
-                AddedToken::from("model", false),
-            ])
-            .expect("adds tokens");
+            .add_special_tokens(&[AddedToken::from("<s>", true), AddedToken::from("</s>", true)]);
+        tokenizer.add_tokens(&[
+            AddedToken::from("\n\n", false).normalized(false),
+            AddedToken::from("model", false),
+        ]);
 
         assert!(tokenizer.get_model().get_vocab_size() > 50);
         tokenizer

@@ -13,6 +13,7 @@ use super::{OWNERSHIP, Review, Setting, TAGGING, review};
 use crate::buckets::access::{BucketAccessRequest, MAX_XML_BYTES, S3RequestContext};
 use crate::buckets::forward::forwarded_parameters;
 use crate::buckets::objects::{LocalBuckets, io_to_s3_error};
+use crate::buckets::request_config::has_valid_path;
 
 pub(in crate::buckets) struct SettingsRoute {
     pub(in crate::buckets) buckets: LocalBuckets,
@@ -60,7 +61,8 @@ fn initial_settings(headers: &HeaderMap, body: &[u8]) -> S3Result<Vec<(Setting, 
 #[async_trait::async_trait]
 impl S3Route for SettingsRoute {
     fn is_match(&self, method: &Method, uri: &Uri, _: &HeaderMap, _: &mut Extensions) -> bool {
-        bucket_name(uri).is_some()
+        has_valid_path(uri)
+            && bucket_name(uri).is_some()
             && (method == Method::PUT || Setting::find(&forwarded_parameters(uri)).is_some())
     }
 
