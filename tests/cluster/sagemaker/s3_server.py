@@ -29,6 +29,9 @@ cluster("user", "add", "vic", "--role", "risk=viewer")
 administrator, member, viewer = map(connect, ("ada", "max", "vic"))
 cluster("roles", "on")
 
+# An invalid name does not reach the server.
+refused("InvalidBucketName", administrator.create_bucket, Bucket="My_Bucket")
+
 # Object Lock reaches the server.
 member.create_bucket(
     **BUCKET, ObjectLockEnabledForBucket=True, CreateBucketConfiguration={"Tags": TAGS}
