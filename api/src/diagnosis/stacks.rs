@@ -27,17 +27,13 @@ pub const CAPTURE_THREAD: &str = "stacks";
 
 /// Name prefixes of library functions. These are not shown as a thread's position, because their
 /// caller is more informative.
-const LIBRARY_PREFIXES: [&str; 16] = [
+const LIBRARY_PREFIXES: [&str; 12] = [
     "std::",
     "core::",
     "alloc::",
-    "<core::",
-    "<alloc::",
-    "<std::",
     "backtrace::",
     "stacks::",
     "rayon",
-    "<rayon",
     "crossbeam",
     "tokio::",
     "mio::",
@@ -123,6 +119,8 @@ impl StackFrame {
                 && !matches!(folder, "std" | "core" | "alloc" | "stacks");
         }
 
+        // A method's name starts with its type in angle brackets.
+        let name = name.trim_start_matches(['<', '&']);
         name.contains("::") && !LIBRARY_PREFIXES.iter().any(|library| name.starts_with(library))
     }
 }
@@ -258,5 +256,8 @@ mod tests {
             let frame = StackFrame { file: Some(file.into()), ..frame("wait") };
             assert_eq!(frame.is_application_code(), is_application_code, "{file}");
         }
+
+        assert!(!frame("<tokio::runtime::park::Inner>::park").is_application_code());
+        assert!(frame("<collective::tcp::Link>::receive").is_application_code());
     }
 }

@@ -173,7 +173,8 @@ fn strip_handler_frames(mut addresses: Vec<usize>) -> Vec<usize> {
     let is_handler = |address: &usize| {
         let mut matches_handler = false;
         backtrace::resolve((address.saturating_sub(1)) as *mut _, |symbol| {
-            let name = symbol.name().map(|name| name.to_string()).unwrap_or_default();
+            // The alternate format omits the hashes of crates.
+            let name = symbol.name().map(|name| format!("{name:#}")).unwrap_or_default();
             matches_handler |= name.starts_with("stacks::capture::note");
         });
         matches_handler
