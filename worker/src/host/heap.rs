@@ -59,19 +59,20 @@ fn trim_glibc_heap() {
 /// Disables transparent huge pages for the heap. A server's heap is sparse, and one used page makes
 /// 2 MiB resident, which triples memory use.
 fn avoid_huge_pages() {
-    // Find the heap's mapping through the address of a fresh allocation.
-    let probe = std::hint::black_box(Box::new(0_u8));
-    let address = ptr::from_ref(&*probe).addr();
     let parse_range = |line: &str| {
         let (start, end) = line.split(' ').next()?.split_once('-')?;
         Some(usize::from_str_radix(start, 16).ok()?..usize::from_str_radix(end, 16).ok()?)
     };
 
-    let maps = fs::read_to_string("/proc/self/maps").unwrap_or_default();
-    if let Some(heap) = maps.lines().filter_map(parse_range).find(|it| it.contains(&address)) {
-        let start = ptr::without_provenance_mut(heap.start);
-        // SAFETY: this advice does not change memory contents. It fails harmlessly on a kernel
-        // without huge pages.
-        unsafe { libc::madvise(start, heap.len(), libc::MADV_NOHUGEPAGE) };
+    // The allocator has requested huge pages for its mappings, which therefore have the flag `hg`.
+    let mut mapping = 0..0;
+    for line in fs::read_to_string("/proc/self/smaps").unwrap_or_default().lines() {
+        if let Some(range) = parse_range(line) {
+            mapping = range;
+        } else if line.starts_with("VmFlags:") && line.contains(" hg") {
+            let start = ptr::without_provenance_mut(mapping.start);
+            // SAFETY: this advice does not change memory contents.
+            unsafe { libc::madvise(start, mapping.len(), libc::MADV_NOHUGEPAGE) };
+        }
     }
 }
