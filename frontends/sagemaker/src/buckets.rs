@@ -21,7 +21,6 @@ pub(crate) mod outside;
 mod request_config;
 mod server;
 mod settings;
-mod signature_v2;
 mod store_bucket;
 mod store_writes;
 mod tags;

@@ -349,8 +349,13 @@ impl Shape {
 }
 
 /// Compiles a Java regex that must match the entire string. Returns `None` if `fancy_regex` cannot
-/// parse it.
+/// parse it, or if it is not enforced.
 fn compile_full_match(pattern: &str) -> Option<Regex> {
+    // Only the patterns of customer metadata repeat `$`. Earlier releases accept any text there.
+    if pattern.contains("${") {
+        return None;
+    }
+
     let pattern = pattern
         .replace(r"\p{Alnum}", "[a-zA-Z0-9]")
         .replace(r"\uD800\uDC00-\uDBFF\uDFFF", r"\x{10000}-\x{10FFFF}");
@@ -437,7 +442,7 @@ mod tests {
         let unsupported_patterns =
             patterns.iter().filter(|pattern| compile_full_match(pattern).is_none());
         let unsupported_patterns: Vec<_> = unsupported_patterns.collect();
-        // No supported operation uses these three patterns.
+        // Two are for customer metadata, and no supported operation uses the third.
         assert_eq!(unsupported_patterns.len(), 3, "{unsupported_patterns:#?}");
     }
 

@@ -1,8 +1,5 @@
 """S3 on a folder."""
 
-import base64
-import email.utils
-import hmac
 import io
 import os
 
@@ -63,16 +60,6 @@ requests.put(upload_url, b"6", headers={"x-amz-meta-a": "b"}).raise_for_status()
 same(s3.head_object(Bucket="mine", Key="p")["Metadata"], {"a": "b"})
 same(requests.put(upload_url, headers={"x-amz-copy-source": "mine/d/1"}).status_code, 403)
 same(get("p"), b"6")
-
-# Version 2 in a header, with the dates that s3cmd and others send.
-credentials = boto3.Session().get_credentials()
-for name in ("x-amz-date", "date"):
-    for date in (email.utils.formatdate(usegmt=True), email.utils.formatdate(localtime=True)):
-        dates = f"\nx-amz-date:{date}" if name == "x-amz-date" else date
-        signature = hmac.digest(credentials.secret_key.encode(), f"GET\n\n\n{dates}\n/mine/p".encode(), "sha1")
-        headers = {name: date, "authorization": f"AWS {credentials.access_key}:{base64.b64encode(signature).decode()}"}
-        same(requests.get(f"{s3.meta.endpoint_url}/mine/p", headers=headers).content, b"6")
-        same(requests.get(f"{s3.meta.endpoint_url}/mine/d/1", headers=headers).status_code, 403)
 
 for name in ("My_Bucket", "ab", ".hidden"):
     refused("InvalidBucketName", s3.create_bucket, Bucket=name)

@@ -527,3 +527,10 @@ impl S3Access for AccessControl {
 pub(super) fn is_for_store(path: &str) -> bool {
     path.split('/').nth(1) == Some(STORE_BUCKET)
 }
+
+/// Returns whether the bucket's name and the key are valid. `s3s` checks this only for requests that
+/// no custom route takes, so a route must leave the others to it.
+pub(super) fn is_valid_s3_path(path: &str) -> bool {
+    let path = percent_encoding::percent_decode_str(path).decode_utf8();
+    path.is_ok_and(|path| s3s::path::parse_path_style(&path).is_ok())
+}

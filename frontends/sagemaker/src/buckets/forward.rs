@@ -22,12 +22,12 @@ use store::buckets::is_valid_path;
 use tokio::sync::Semaphore;
 
 use super::access::{
-    BucketAccessRequest, COPY_SOURCE_HEADER, S3RequestContext, is_for_store, to_s3_error,
+    BucketAccessRequest, COPY_SOURCE_HEADER, S3RequestContext, is_for_store, is_valid_s3_path,
+    to_s3_error,
 };
 use super::checksums;
 use super::conversions::{store_to_s3_error, to_s3_body};
 use super::members::OWNER_HEADERS;
-use super::request_config::has_valid_path;
 use super::settings::{Review, ServerChange, Setting, tags_of_new_bucket};
 use crate::context::AWS_ACCOUNT_ID;
 
@@ -344,7 +344,7 @@ async fn delete(relay: &S3Relay, path_and_query: String) -> S3Result<()> {
 #[async_trait::async_trait]
 impl S3Route for S3Proxy {
     fn is_match(&self, _: &Method, uri: &Uri, _: &HeaderMap, _: &mut Extensions) -> bool {
-        uri.path() != "/" && !is_for_store(uri.path()) && has_valid_path(uri)
+        uri.path() != "/" && !is_for_store(uri.path()) && is_valid_s3_path(uri.path())
     }
 
     /// Defers to `call`, which authorizes the request and also audits unsigned ones.

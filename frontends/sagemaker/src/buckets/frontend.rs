@@ -25,7 +25,6 @@ use super::objects::LocalBuckets;
 use super::request_config::{self, REQUEST_CONFIG, RequestConfigProvider};
 use super::server::UnquotedETag;
 use super::settings::SettingsRoute;
-use super::signature_v2;
 use super::store_bucket::StoreBucket;
 use crate::context::ApiContext;
 use crate::error::{ApiError, Result};
@@ -118,9 +117,6 @@ impl S3Frontend {
         request.extensions_mut().insert(Arc::clone(&context));
         let method = request.method().to_string();
         let (mut head, body) = request.into_parts();
-        let secret_keys = SecretKeyProvider(self.api.options.keys.clone());
-        signature_v2::normalize_date(&mut head, &secret_keys).await;
-
         let has_sent_copy_source = head.headers.contains_key(COPY_SOURCE_HEADER);
         members::copy_url_members(&head.uri, &mut head.headers);
         let config = request_config::config_for(&head.headers, has_sent_copy_source);

@@ -3,8 +3,7 @@
 
 use std::sync::Arc;
 
-use axum::http::{HeaderMap, Uri};
-use percent_encoding::percent_decode_str;
+use axum::http::HeaderMap;
 use s3s::config::{S3Config, S3ConfigProvider};
 
 use super::access::{COPY_SOURCE_HEADER, MAX_XML_BYTES};
@@ -35,13 +34,6 @@ pub(super) fn config_for(headers: &HeaderMap, has_sent_copy_source: bool) -> Arc
     let mut config = common_config();
     config.unsigned_amz_header_allowlist = exempt_names.map(str::to_owned).collect();
     Arc::new(config)
-}
-
-/// Returns whether the bucket's name and the key are valid. `s3s` checks this only for requests that
-/// no custom route takes, so a route must leave the others to it.
-pub(super) fn has_valid_path(uri: &Uri) -> bool {
-    let path = percent_decode_str(uri.path()).decode_utf8();
-    path.is_ok_and(|path| s3s::path::parse_path_style(&path).is_ok())
 }
 
 fn common_config() -> S3Config {

@@ -10,10 +10,11 @@ use s3s::{Body, S3Request, S3Response, S3Result, s3_error};
 use store::Store;
 
 use super::{OWNERSHIP, Review, Setting, TAGGING, review};
-use crate::buckets::access::{BucketAccessRequest, MAX_XML_BYTES, S3RequestContext};
+use crate::buckets::access::{
+    BucketAccessRequest, MAX_XML_BYTES, S3RequestContext, is_valid_s3_path,
+};
 use crate::buckets::forward::forwarded_parameters;
 use crate::buckets::objects::{LocalBuckets, io_to_s3_error};
-use crate::buckets::request_config::has_valid_path;
 
 pub(in crate::buckets) struct SettingsRoute {
     pub(in crate::buckets) buckets: LocalBuckets,
@@ -61,7 +62,7 @@ fn initial_settings(headers: &HeaderMap, body: &[u8]) -> S3Result<Vec<(Setting, 
 #[async_trait::async_trait]
 impl S3Route for SettingsRoute {
     fn is_match(&self, method: &Method, uri: &Uri, _: &HeaderMap, _: &mut Extensions) -> bool {
-        has_valid_path(uri)
+        is_valid_s3_path(uri.path())
             && bucket_name(uri).is_some()
             && (method == Method::PUT || Setting::find(&forwarded_parameters(uri)).is_some())
     }
