@@ -50,6 +50,8 @@ pub(super) fn open(
         .with_bucket_name(name)
         .with_base_url(&server)
         .with_retry(retry_config())
+        // Bulk deletion needs the JSON API, which emulators and proxies of the XML API lack.
+        .with_disable_bulk_delete(true)
         .with_client_options(transport::client_options(&server))
         .with_http_connector(CaBundle::default());
     let builder = match credentials {
