@@ -190,7 +190,7 @@ class BufferSynchronizer:
 
 def _find_buffer(module: torch.nn.Module, name: str) -> torch.Tensor | None:
     # The buffers of a TorchScript module have no `get`.
-    return module._buffers[name] if name in module._buffers else None  # noqa: SIM401
+    return module._buffers[name] if name in module._buffers else None
 
 
 def _numeric_attributes(module: torch.nn.Module) -> dict[str, int]:
