@@ -339,6 +339,30 @@ mod tests {
         }
     }
 
+    fn riff_chunk(name: &[u8; 4], content: &[u8]) -> Vec<u8> {
+        [name.as_slice(), &(content.len() as u32).to_le_bytes(), content].concat()
+    }
+
+    /// Builds an animation of one pixel, whose only frame is blended onto the canvas.
+    fn animated_webp(pixel: Rgb<u8>) -> Vec<u8> {
+        const RIFF_HEADER_BYTES: usize = 12;
+        const ANIMATION_FLAG: u8 = 2;
+        let still = encode_image(&RgbImage::from_pixel(1, 1, pixel).into(), ImageFormat::WebP);
+
+        // Zeros mean a size of 1 × 1, no offset, and blending.
+        let features = riff_chunk(b"VP8X", &[ANIMATION_FLAG, 0, 0, 0, 0, 0, 0, 0, 0, 0]);
+        let animation = riff_chunk(b"ANIM", &[0; 6]);
+        let frame = riff_chunk(b"ANMF", &[&[0; 16], &still[RIFF_HEADER_BYTES..]].concat());
+        riff_chunk(b"RIFF", &[b"WEBP".to_vec(), features, animation, frame].concat())
+    }
+
+    /// A job resumes only if its images decode to the same pixels as when it started.
+    #[test]
+    fn animated_webp_has_the_pixels_of_earlier_releases() {
+        let webp = animated_webp(Rgb([10, 20, 30]));
+        assert_eq!(decode_pixels(&webp, target_format(1, 1, 3)), [9.0, 19.0, 29.0]);
+    }
+
     /// Builds a small PNG whose valid header claims the given size.
     fn png_claiming_size(width: u32, height: u32) -> Vec<u8> {
         let mut png = encode_image(&noise_image(), ImageFormat::Png);
