@@ -8,6 +8,7 @@ mod random_calls;
 mod results;
 mod scatter;
 mod sparse;
+mod tls_link;
 mod transfers;
 
 use std::cell::{Cell, RefCell};
