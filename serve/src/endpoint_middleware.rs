@@ -9,7 +9,6 @@ use axum::extract::{Request, State};
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::Response;
-use futures::StreamExt;
 use gateway::{ENDPOINT_HEADER, RejectionKind};
 
 /// Whether a request may select a target model or a target container.
@@ -52,10 +51,6 @@ pub(crate) async fn wrap_request(
 
     let mut response = match targets.unsupported_target_reason(request.headers()) {
         Some(reason) => {
-            // Drain the body first, because the client reads the response only after sending all of
-            // it.
-            let mut body = request.into_body().into_data_stream();
-            while let Some(Ok(_)) = body.next().await {}
             let message = format!("Endpoint {} {reason}", endpoint.to_str().unwrap_or_default());
             RejectionKind::Invalid.reject(StatusCode::BAD_REQUEST, &message)
         }

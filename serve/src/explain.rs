@@ -88,7 +88,7 @@ pub(crate) async fn invoke(
         Payload::Buffered(body) => body,
         Payload::Streamed(stream, _) => {
             let reader = BodyReader::new(MAX_BODY_BYTES as u64, MAX_BODY_BYTES as u64);
-            match reader.read_raw(&head.headers, stream).await {
+            match reader.read_raw(stream).await {
                 Ok(body) => body,
                 Err(error) => return error.into_response(),
             }

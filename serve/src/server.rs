@@ -167,9 +167,7 @@ impl Container for BuiltInModel {
             let read_result = match body {
                 Payload::Buffered(buffered) => Ok(buffered),
                 Payload::Streamed(body, _) => {
-                    BodyReader::new(self.max_body_bytes, self.max_body_bytes)
-                        .read_raw(&head.headers, body)
-                        .await
+                    BodyReader::new(self.max_body_bytes, self.max_body_bytes).read_raw(body).await
                 }
             };
             match read_result {

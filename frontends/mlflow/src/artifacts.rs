@@ -296,7 +296,8 @@ async fn upload(caller: MlflowCaller, request: Request) -> Result<Json<EmptyResp
     };
     let result: Result<()> = write.await;
 
-    // Drain the body: a client that cannot finish sending never sees the error.
+    // A client sees the error only after it has sent everything, and an artifact can take longer
+    // than the 90 s for which `gateway::serve` discards a body.
     while chunks.next().await.is_some() {}
     result.map(|()| empty_response())
 }

@@ -4,7 +4,7 @@
 use std::borrow::Borrow;
 
 use axum::Json;
-use axum::body::Body;
+use axum::body::{Body, HttpBody};
 use axum::extract::{FromRequest, Request};
 use axum::http::{Method, header};
 use futures::StreamExt;
@@ -14,9 +14,6 @@ use serde_json::{Map, Value};
 use crate::error::{ErrorCode, MlflowError, Result};
 
 const MAX_BODY_BYTES: usize = 8 << 20;
-/// An oversized body is read and discarded up to this length, because a client that cannot finish
-/// sending never sees the error.
-const MAX_DRAINED_BYTES: usize = 256 << 20;
 
 type JsonObject = Map<String, Value>;
 
@@ -67,26 +64,23 @@ impl<S: Sync> FromRequest<S> for RequestFields {
 }
 
 async fn read_body(body: Body) -> Result<Vec<u8>> {
+    let truncated_body =
+        |error| MlflowError::new(ErrorCode::BadRequest, format!("The body is truncated: {error}"));
+    let declared_size = body.size_hint().exact();
     let mut chunks = body.into_data_stream();
     let mut bytes = Vec::new();
-    let mut size = 0;
-    while size <= MAX_DRAINED_BYTES
-        && let Some(chunk) = chunks.next().await
-    {
-        let truncated_body = |error| {
-            MlflowError::new(ErrorCode::BadRequest, format!("The body is truncated: {error}"))
-        };
-        let chunk = chunk.map_err(truncated_body)?;
-        size += chunk.len();
-        if size <= MAX_BODY_BYTES {
-            bytes.extend_from_slice(&chunk);
-        }
-    }
 
-    if size > MAX_BODY_BYTES {
-        return Err(MlflowError::invalid(format!(
-            "API requests must be at most {MAX_BODY_BYTES} bytes, got a request of size {size}. Split it up."
-        )));
+    while let Some(chunk) = chunks.next().await {
+        bytes.extend_from_slice(&chunk.map_err(truncated_body)?);
+        if bytes.len() > MAX_BODY_BYTES {
+            let size = match declared_size {
+                Some(size) => size.to_string(),
+                None => format!("{} or more", bytes.len()),
+            };
+            return Err(MlflowError::invalid(format!(
+                "API requests must be at most {MAX_BODY_BYTES} bytes, got a request of size {size}. Split it up."
+            )));
+        }
     }
     Ok(bytes)
 }

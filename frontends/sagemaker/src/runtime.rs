@@ -3,8 +3,6 @@
 
 mod events;
 
-use std::time::Duration;
-
 use axum::Router;
 use axum::body::{Body, Bytes, HttpBody};
 use axum::http::request::Parts;
@@ -33,9 +31,6 @@ const STREAM_CONTENT_TYPE: HeaderName = HeaderName::from_static("x-amzn-sagemake
 const MAX_ERROR_BYTES: usize = 64 << 10;
 /// The request size limit, regardless of `serve.body_max`.
 const MAX_BODY_BYTES: usize = 25 << 20;
-/// How long to drain an oversized request. Clients do not read the response until they have
-/// finished sending.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 /// How much of a streamed response `InvokeEndpoint` buffers, so that a mid-stream failure can still
 /// be reported as an error.
 const MAX_BUFFERED_BYTES: usize = 25 << 20;
@@ -57,9 +52,6 @@ pub(crate) async fn read_body(body: Body) -> Result<Bytes> {
         let read_error = |error| invalid_request(format!("cannot read the request: {error}"));
         buffer.extend_from_slice(&chunk.map_err(read_error)?);
         if buffer.len() > MAX_BODY_BYTES {
-            drop(buffer);
-            let drain = async { while let Some(Ok(_)) = chunks.next().await {} };
-            let _ = tokio::time::timeout(DRAIN_TIMEOUT, drain).await;
             return Err(body_too_large(&format!("it is larger than {MAX_BODY_BYTES} bytes")));
         }
     }

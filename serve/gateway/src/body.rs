@@ -9,10 +9,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_compression::tokio::bufread::{GzipDecoder, ZlibDecoder, ZstdDecoder};
-use axum::body::{Body, BodyDataStream, HttpBody};
+use axum::body::{Body, HttpBody};
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use futures::{StreamExt, TryStreamExt};
+use futures::TryStreamExt;
 use tokio::io::{AsyncBufRead, AsyncRead, AsyncReadExt};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::io::StreamReader;
@@ -119,64 +119,40 @@ impl BodyReader {
     /// maximum body size while it arrives.
     ///
     /// # Errors
-    /// Returns [`BodyReadError`] after draining the rest of the body.
+    /// Returns [`BodyReadError`] if the body is too large, too slow or unreadable.
     pub async fn read(
         &self,
         headers: &HeaderMap,
         body: Body,
     ) -> Result<BufferedBody, BodyReadError> {
-        self.read_encoded(Encoding::from_headers(headers), headers, body).await
+        self.read_encoded(Encoding::from_headers(headers)?, body).await
     }
 
     /// Reads a body without decompressing it.
     ///
     /// # Errors
     /// See [`read`](Self::read).
-    pub async fn read_raw(
-        &self,
-        headers: &HeaderMap,
-        body: Body,
-    ) -> Result<BufferedBody, BodyReadError> {
-        self.read_encoded(Ok(Encoding::None), headers, body).await
+    pub async fn read_raw(&self, body: Body) -> Result<BufferedBody, BodyReadError> {
+        self.read_encoded(Encoding::None, body).await
     }
 
     async fn read_encoded(
         &self,
-        encoding: Result<Encoding, BodyReadError>,
-        headers: &HeaderMap,
+        encoding: Encoding,
         body: Body,
     ) -> Result<BufferedBody, BodyReadError> {
-        let length = body.size_hint().exact().filter(|_| matches!(encoding, Ok(Encoding::None)));
+        let length = body.size_hint().exact().filter(|_| matches!(encoding, Encoding::None));
         let expected_bytes = length.unwrap_or(self.max_body_bytes);
         let time_limit = self.base_timeout + Duration::from_secs(expected_bytes / MIN_BODY_RATE);
-        let mut chunks = body.into_data_stream();
+        let mut permit = self.reserve(expected_bytes)?;
 
-        let reservation =
-            encoding.and_then(|encoding| Ok((encoding, self.reserve(expected_bytes)?)));
-        let (error, is_body_pending) = match reservation {
-            Ok((encoding, mut permit)) => {
-                let read =
-                    read_all(encoding, &mut chunks, self.max_body_bytes, length.unwrap_or(0));
-                match tokio::time::timeout(time_limit, read).await {
-                    Ok(Ok(bytes)) => {
-                        let needed_permits = permits_for(bytes.len() as u64) as usize;
-                        drop(permit.split(permit.num_permits().saturating_sub(needed_permits)));
-                        return Ok(BufferedBody { bytes, permit });
-                    }
-                    Ok(Err(error)) => (error, true),
-                    Err(_) => return Err(BodyReadError::TooSlow(time_limit)),
-                }
-            }
-            // A caller that sent `Expect` does not send the body after a rejection.
-            Err(error) => (error, !headers.contains_key(header::EXPECT)),
-        };
+        let read = read_all(encoding, body, self.max_body_bytes, length.unwrap_or(0));
+        let result = tokio::time::timeout(time_limit, read).await;
+        let bytes = result.map_err(|_| BodyReadError::TooSlow(time_limit))??;
 
-        // Drain the body, or the caller would see a closed connection instead of the response.
-        if is_body_pending {
-            let _ =
-                tokio::time::timeout(time_limit, discard(&mut chunks, self.max_body_bytes)).await;
-        }
-        Err(error)
+        let needed_permits = permits_for(bytes.len() as u64) as usize;
+        drop(permit.split(permit.num_permits().saturating_sub(needed_permits)));
+        Ok(BufferedBody { bytes, permit })
     }
 
     fn reserve(&self, bytes: u64) -> Result<OwnedSemaphorePermit, BodyReadError> {
@@ -241,30 +217,21 @@ impl Encoding {
 
 async fn read_all(
     encoding: Encoding,
-    chunks: &mut BodyDataStream,
+    body: Body,
     max: u64,
     capacity: u64,
 ) -> Result<Vec<u8>, BodyReadError> {
     let mut bytes = Vec::with_capacity(capacity as usize);
-    let compressed = StreamReader::new(chunks.map_err(io::Error::other));
+    let compressed = StreamReader::new(body.into_data_stream().map_err(io::Error::other));
     let read = encoding.decoder_for(compressed).take(max + 1).read_to_end(&mut bytes).await;
     read.map_err(|error| BodyReadError::Broken(error.to_string()))?;
     if bytes.len() as u64 > max { Err(BodyReadError::TooLarge { max }) } else { Ok(bytes) }
 }
 
-async fn discard(chunks: &mut BodyDataStream, max: u64) {
-    let mut remaining = max;
-    while let Some(Ok(chunk)) = chunks.next().await
-        && remaining > chunk.len() as u64
-    {
-        remaining -= chunk.len() as u64;
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use axum::body::Bytes;
-    use futures::stream;
+    use futures::{StreamExt, stream};
 
     use super::*;
 

@@ -31,6 +31,7 @@ use tokio_util::either::Either;
 use tokio_util::sync::CancellationToken;
 
 use crate::connection_slots::{ConnectionSlot, ConnectionSlots, RequestGuard};
+use crate::request_body::discard_on_drop;
 use crate::request_id;
 
 /// The time limit for a new connection's TLS handshake or HTTP/2 detection.
@@ -247,7 +248,10 @@ impl Connection {
             let mut request_guard = slot.start_request();
             let router = router.clone();
             async move {
-                let response = request_id::handle_request(router, request.map(Body::new)).await?;
+                let (request, pending_continue) = discard_on_drop(request);
+                let mut response = request_id::handle_request(router, request).await?;
+                pending_continue.close_if_pending(&mut response);
+
                 // The response now has data to send.
                 request_guard.record_progress(true);
                 Ok::<_, !>(response.map(|body| TrackedBody { body, request_guard }))
@@ -365,7 +369,8 @@ async fn handshake(
 
 #[cfg(test)]
 mod tests {
-    use axum::routing::get;
+    use axum::http::StatusCode;
+    use axum::routing::{get, post};
     use futures::StreamExt;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
@@ -413,6 +418,84 @@ mod tests {
             response
         };
         timeout(TEST_TIMEOUT, request).await.expect("in time")
+    }
+
+    /// Connects to a server that refuses each `POST /` unread, and echoes each `POST /echo`.
+    async fn connect_to_refusing_server() -> (TestServer, TcpStream) {
+        let router = Router::new()
+            .route("/", post(|| async { StatusCode::FORBIDDEN }))
+            .route("/echo", post(|body: Bytes| async { body }));
+        let server = start(router, ConnectionLimits::new(1, TEST_TIMEOUT)).await;
+        let client = TcpStream::connect(server.address).await.expect("connected");
+        (server, client)
+    }
+
+    /// Sends the head of a POST request, and returns the head of the next response.
+    async fn post_head(client: &mut TcpStream, path: &str, headers: &str) -> String {
+        let head = format!("POST {path} HTTP/1.1\r\nhost: x\r\n{headers}\r\n\r\n");
+        client.write_all(head.as_bytes()).await.expect("sent");
+        read_head(client).await
+    }
+
+    async fn read_head(client: &mut TcpStream) -> String {
+        let mut head = String::new();
+        while !head.ends_with("\r\n\r\n") {
+            let byte = timeout(TEST_TIMEOUT, client.read_u8()).await.expect("in time");
+            head.push(byte.expect("the connection is open").into());
+        }
+        head
+    }
+
+    #[tokio::test]
+    async fn connection_stays_open_if_a_body_arrives_after_its_response() {
+        let (server, mut client) = connect_to_refusing_server().await;
+        // The large body exceeds the buffers of the two sockets.
+        let large_body = "x".repeat(32 << 20);
+        let large_length = format!("content-length: {}", large_body.len());
+
+        for (headers, body) in [
+            ("content-length: 5", "hello"),
+            ("transfer-encoding: chunked", "5\r\nhello\r\n0\r\n\r\n"),
+            (large_length.as_str(), large_body.as_str()),
+            ("content-length: 0", ""),
+        ] {
+            let response = post_head(&mut client, "/", headers).await;
+            assert!(response.starts_with("HTTP/1.1 403"), "{response}");
+            assert!(!response.contains("connection: close"), "{response}");
+            client.write_all(body.as_bytes()).await.expect("the server takes the body");
+        }
+
+        drop(client);
+        server.stop().await;
+    }
+
+    #[tokio::test]
+    async fn connection_is_closed_with_notice_if_its_body_was_never_requested() {
+        let (server, mut client) = connect_to_refusing_server().await;
+        let headers = "expect: 100-continue\r\ncontent-length: 5";
+
+        let invitation = post_head(&mut client, "/echo", headers).await;
+        assert!(invitation.starts_with("HTTP/1.1 100"), "{invitation}");
+        client.write_all(b"hello").await.expect("sent");
+        let response = read_head(&mut client).await;
+        assert!(!response.contains("connection: close"), "{response}");
+
+        let mut echo = [0; 5];
+        client.read_exact(&mut echo).await.expect("the response's body");
+        assert_eq!(&echo, b"hello");
+
+        let refusal = post_head(&mut client, "/", headers).await;
+        assert!(refusal.starts_with("HTTP/1.1 403"), "{refusal}");
+        assert!(refusal.contains("connection: close"), "{refusal}");
+
+        client = TcpStream::connect(server.address).await.expect("connected");
+        let empty_upload = "expect: 100-continue\r\ncontent-length: 0";
+        let response = post_head(&mut client, "/echo", empty_upload).await;
+        assert!(response.starts_with("HTTP/1.1 200"), "{response}");
+        assert!(response.contains("connection: close"), "{response}");
+
+        drop(client);
+        server.stop().await;
     }
 
     #[tokio::test]

@@ -221,7 +221,7 @@ async fn invoke(
     let body_transform = endpoints.directory.body_transform(&name, choice);
     let buffered = match body_transform {
         Some(_) => endpoints.body_reader.read(&head.headers, body).await,
-        None => endpoints.body_reader.read_raw(&head.headers, body).await,
+        None => endpoints.body_reader.read_raw(body).await,
     };
     let BufferedBody { mut bytes, permit } = match buffered {
         Ok(buffered) => buffered,

@@ -20,6 +20,7 @@ mod pool;
 mod prometheus;
 mod rejection;
 mod relay;
+mod request_body;
 mod request_id;
 mod scrape;
 mod server;

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::body::{Body, HttpBody, to_bytes};
+use axum::body::{Body, HttpBody};
 use axum::extract::{Path, Request, State};
 use axum::http::{HeaderValue, StatusCode, header as http};
 use axum::response::{IntoResponse, Response};
@@ -28,9 +28,6 @@ use crate::updates::QueueUpdate;
 /// The time limit for receiving a whole body.
 pub(crate) const UPLOAD_TIMEOUT: Duration = Duration::from_secs(3_600);
 const UPLOAD_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
-/// How much of a rejected body is read and discarded. Without this, the caller might see only a
-/// closed connection.
-const MAX_DISCARDED_BYTES: usize = 1 << 20;
 /// How many of the oldest requests a backlog response lists.
 const MAX_LISTED_REQUESTS: usize = 100;
 
@@ -95,13 +92,7 @@ async fn accept_request(
     request: Request,
 ) -> Result<Response, Rejection> {
     let (head, body) = request.into_parts();
-    let (queue, mut ticket) = match admission.admit(&name, &head, body.size_hint().exact()).await {
-        Err(rejection) if !head.headers.contains_key(http::EXPECT) => {
-            let _ = timeout(UPLOAD_IDLE_TIMEOUT, to_bytes(body, MAX_DISCARDED_BYTES)).await;
-            return Err(rejection);
-        }
-        admit_result => admit_result?,
-    };
+    let (queue, mut ticket) = admission.admit(&name, &head, body.size_hint().exact()).await?;
 
     let id = ticket.id;
     if let RequestInput::Sent(payload) = &mut ticket.input {

@@ -76,8 +76,6 @@ impl S3Frontend {
     }
 
     pub(crate) async fn serve(self, request: Request) -> Response {
-        let waits_to_send_body = request.headers().contains_key(header::EXPECT);
-
         // Run deletions in their own task, so that a deleted bucket's ownership record is removed
         // even if the caller disconnects.
         let result = match request.method() == Method::DELETE {
@@ -86,13 +84,7 @@ impl S3Frontend {
                 .unwrap_or_else(|it| Err(ApiError::unavailable(&it))),
             false => self.dispatch(request).await,
         };
-        let mut response = result.map_or_else(ApiError::into_response, finalize_response);
-
-        // After an early refusal the client never sends the body, so the connection is unusable.
-        if waits_to_send_body && !response.status().is_success() {
-            response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
-        }
-        response
+        result.map_or_else(ApiError::into_response, finalize_response)
     }
 
     async fn dispatch(self, mut request: Request) -> Result<Response<s3s::Body>> {
