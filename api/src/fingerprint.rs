@@ -1,6 +1,11 @@
 //! Compares numeric fingerprints. A fingerprint is a list of words that names everything, apart
 //! from the job itself, that can change the exact bits of a result.
 
+use crate::job::GradientPrecision;
+
+/// The word in the fingerprint of a job with bf16 gradients. There is none for f32.
+pub const BF16_GRADIENTS: &str = "gradients=bf16";
+
 /// How a process's arithmetic differs from the arithmetic that the job has used so far.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FingerprintChange {
@@ -29,6 +34,14 @@ pub fn compare(previous: &str, current: &str) -> FingerprintChange {
         FingerprintChange::Other
     } else {
         FingerprintChange::None
+    }
+}
+
+/// Returns the gradient precision that a fingerprint names.
+pub fn gradient_precision(fingerprint: &str) -> GradientPrecision {
+    match fingerprint.split(' ').any(|word| word == BF16_GRADIENTS) {
+        true => GradientPrecision::Bf16,
+        false => GradientPrecision::F32,
     }
 }
 

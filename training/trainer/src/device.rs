@@ -2,6 +2,7 @@
 //! numerical results.
 
 use api::JobSpec;
+use api::fingerprint::BF16_GRADIENTS;
 use api::job::{DeviceKind, GradientPrecision, JobResources, Precision};
 use collective::nccl;
 use ops::{Device, instruction_set};
@@ -66,7 +67,7 @@ pub(crate) fn job_fingerprint(spec: &JobSpec, device: &Device) -> String {
     let fingerprint = fingerprint(&spec.resources, device);
     match spec.parallel.gradient_precision {
         GradientPrecision::F32 => fingerprint,
-        GradientPrecision::Bf16 => format!("{fingerprint} gradients=bf16"),
+        GradientPrecision::Bf16 => format!("{fingerprint} {BF16_GRADIENTS}"),
     }
 }
 

@@ -5,6 +5,7 @@ use api::records::{DesiredState, KIND_CHECKPOINT, KIND_JOB, Phase, RecordRef};
 use api::spec::WorkloadSpec;
 use api::spec::address;
 use api::spec::command::KIND_COMMAND;
+use api::{JobSpec, fingerprint};
 
 use super::Leader;
 use super::archive::{required_record_keys, restore_from_archive};
@@ -123,6 +124,8 @@ impl Leader {
                 }
 
                 if let WorkloadSpec::Job(previous_spec) = &record.spec {
+                    check_gradient_precision(workload, previous_spec, job)?;
+
                     let old = &previous_spec.resources;
                     let new = &job.resources;
                     // A failed job is exempt, because the user may be restoring the device or
@@ -130,15 +133,6 @@ impl Leader {
                     let must_keep_bits = job.parallel.determinism == Determinism::Strict
                         && record.status.fingerprint.is_some()
                         && record.status.phase != Phase::Failed;
-                    let changes_gradient_precision = previous_spec.parallel.gradient_precision
-                        != job.parallel.gradient_precision;
-                    if must_keep_bits && changes_gradient_precision {
-                        return reject(format!(
-                            "`{name}` started with a different parallel.gradient_precision, so \
-                             the result would not be bit-identical: keep it, or set \
-                             parallel.determinism = \"relaxed\""
-                        ));
-                    }
                     if must_keep_bits && (old.device, old.precision) != (new.device, new.precision)
                     {
                         return reject(format!(
@@ -208,4 +202,37 @@ impl Leader {
         self.write_workload(draft, record);
         Ok(workload.key())
     }
+}
+
+/// Refuses strict determinism unless the job has kept the gradient precision that it started with.
+fn check_gradient_precision(
+    workload: &Workload,
+    previous_spec: &JobSpec,
+    new_spec: &JobSpec,
+) -> Result<(), Rejection> {
+    let Some(first_fingerprint) = &workload.status.fingerprint else { return Ok(()) };
+    if new_spec.parallel.determinism != Determinism::Strict {
+        return Ok(());
+    }
+
+    let first_precision = fingerprint::gradient_precision(first_fingerprint);
+    let has_changed = previous_spec.parallel.gradient_precision != first_precision;
+    let would_change = new_spec.parallel.gradient_precision != first_precision;
+    // A failed job may not have trained with the changed precision.
+    let may_restore = workload.phase() == Phase::Failed && !would_change;
+
+    let name = &workload.name;
+    if has_changed && !may_restore {
+        return Err(Rejection::Conflict(format!(
+            "`{name}` has changed its parallel.gradient_precision since it started, so the result \
+             cannot be bit-identical: keep parallel.determinism = \"relaxed\""
+        )));
+    }
+    if would_change {
+        return Err(Rejection::Conflict(format!(
+            "`{name}` started with a different parallel.gradient_precision, so the result would \
+             not be bit-identical: keep it, or set parallel.determinism = \"relaxed\""
+        )));
+    }
+    Ok(())
 }
