@@ -378,6 +378,8 @@ mod tests {
 
     /// Time limit, so that a test that hangs fails.
     const TEST_TIMEOUT: Duration = Duration::from_secs(30);
+    /// More than the buffers of two sockets hold.
+    const LARGE_BODY_BYTES: usize = 32 << 20;
 
     struct TestServer {
         address: SocketAddr,
@@ -449,9 +451,8 @@ mod tests {
     #[tokio::test]
     async fn connection_stays_open_if_a_body_arrives_after_its_response() {
         let (server, mut client) = connect_to_refusing_server().await;
-        // The large body exceeds the buffers of the two sockets.
-        let large_body = "x".repeat(32 << 20);
-        let large_length = format!("content-length: {}", large_body.len());
+        let large_body = "x".repeat(LARGE_BODY_BYTES);
+        let large_length = format!("content-length: {LARGE_BODY_BYTES}");
 
         for (headers, body) in [
             ("content-length: 5", "hello"),
@@ -495,6 +496,23 @@ mod tests {
         assert!(response.contains("connection: close"), "{response}");
 
         drop(client);
+        server.stop().await;
+    }
+
+    #[tokio::test]
+    async fn client_that_does_not_wait_for_continue_can_finish_sending() {
+        let (server, mut client) = connect_to_refusing_server().await;
+        let body = vec![b'x'; LARGE_BODY_BYTES];
+        let headers = format!("expect: 100-continue\r\ncontent-length: {LARGE_BODY_BYTES}");
+
+        let refusal = post_head(&mut client, "/", &headers).await;
+        assert!(refusal.starts_with("HTTP/1.1 403"), "{refusal}");
+        client.write_all(&body).await.expect("the server takes the body");
+
+        let mut rest = Vec::new();
+        let read = timeout(TEST_TIMEOUT, client.read_to_end(&mut rest)).await;
+        read.expect("in time").expect("closed without a reset");
+        assert_eq!(rest, b"", "no `100 Continue` follows the response");
         server.stop().await;
     }
 

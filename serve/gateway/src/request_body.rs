@@ -4,8 +4,6 @@
 //! that is still sending then misses the response, and one that has finished loses its next request.
 
 use std::pin::Pin;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -15,6 +13,7 @@ use futures::StreamExt;
 use hyper::body::{Body as _, Frame, Incoming, SizeHint};
 use tokio::runtime::Handle;
 use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
 
 /// The time limit for discarding the rest of a body. The connection is then closed. It exceeds the
 /// time that `body` allows for reading the largest default body.
@@ -33,8 +32,7 @@ pub(crate) fn discard_on_drop(request: Request<Incoming>) -> (Request<Body>, Pen
     }
 
     let expects_continue = !is_http2 && request.headers().contains_key(header::EXPECT);
-    let pending_continue =
-        PendingContinue(expects_continue.then(|| Arc::new(AtomicBool::new(true))));
+    let pending_continue = PendingContinue(expects_continue.then(CancellationToken::new));
 
     let request = request.map(|incoming| {
         let unread = (!incoming.is_end_stream()).then_some(incoming);
@@ -43,10 +41,10 @@ pub(crate) fn discard_on_drop(request: Request<Incoming>) -> (Request<Body>, Pen
     (request, pending_continue)
 }
 
-/// Tracks whether the client still waits for `100 Continue`, which hyper sends when the body is
-/// first read.
+/// Tracks whether the client may still wait for `100 Continue`, which hyper sends when the body is
+/// first read. The token is cancelled once the client gets that or the response.
 #[derive(Clone, Default)]
-pub(crate) struct PendingContinue(Option<Arc<AtomicBool>>);
+pub(crate) struct PendingContinue(Option<CancellationToken>);
 
 impl PendingContinue {
     /// Announces the connection's end if the client was never asked for its body. The server cannot
@@ -55,18 +53,21 @@ impl PendingContinue {
     /// An empty body is never asked for either. On the same connection, botocore would reuse this
     /// response's status for its next upload.
     pub(crate) fn close_if_pending(&self, response: &mut Response<Body>) {
-        if self.is_pending() {
+        if self.0.as_ref().is_some_and(|token| !token.is_cancelled()) {
             response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
+            self.mark_answered();
         }
     }
 
-    fn is_pending(&self) -> bool {
-        self.0.as_ref().is_some_and(|is_pending| is_pending.load(Ordering::Relaxed))
+    fn mark_answered(&self) {
+        if let Some(token) = &self.0 {
+            token.cancel();
+        }
     }
 
-    fn mark_sent(&self) {
-        if let Some(is_pending) = &self.0 {
-            is_pending.store(false, Ordering::Relaxed);
+    async fn wait_until_answered(self) {
+        if let Some(token) = self.0 {
+            token.cancelled().await;
         }
     }
 }
@@ -87,7 +88,7 @@ impl hyper::body::Body for RequestBody {
     ) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
         let Self { unread, pending_continue } = self.get_mut();
         let Some(incoming) = unread else { return Poll::Ready(None) };
-        pending_continue.mark_sent();
+        pending_continue.mark_answered();
 
         let frame = ready!(Pin::new(&mut *incoming).poll_frame(context));
         if incoming.is_end_stream() || !matches!(frame, Some(Ok(_))) {
@@ -107,20 +108,23 @@ impl hyper::body::Body for RequestBody {
 
 impl Drop for RequestBody {
     fn drop(&mut self) {
-        // While `100 Continue` is pending, a read would invite the upload that was just refused.
         if let Some(incoming) = self.unread.take()
-            && !self.pending_continue.is_pending()
             && let Ok(runtime) = Handle::try_current()
         {
-            runtime.spawn(discard(incoming));
+            runtime.spawn(discard(incoming, self.pending_continue.clone()));
         }
     }
 }
 
-async fn discard(incoming: Incoming) {
-    let mut chunks = Body::new(incoming).into_data_stream();
-    let read_to_end =
-        async { while let Ok(Some(Ok(_))) = timeout(DISCARD_IDLE_TIMEOUT, chunks.next()).await {} };
+async fn discard(incoming: Incoming, pending_continue: PendingContinue) {
+    let read_to_end = async {
+        // An earlier read would invite the upload that is being refused. A later one is still
+        // needed, because a client may send its body without waiting.
+        pending_continue.wait_until_answered().await;
+
+        let mut chunks = Body::new(incoming).into_data_stream();
+        while let Ok(Some(Ok(_))) = timeout(DISCARD_IDLE_TIMEOUT, chunks.next()).await {}
+    };
 
     // After a timeout, hyper closes the connection.
     let _ = timeout(DISCARD_TIMEOUT, read_to_end).await;
