@@ -58,7 +58,11 @@ pub fn router(options: ApiOptions) -> std::io::Result<Router> {
 }
 
 async fn handle_request(State(services): State<Arc<Services>>, request: Request) -> Response {
-    // Requests without a signature header also go to S3, which allows presigned URLs and unsigned
+    if identity::is_unsigned_call(&request) {
+        return identity::refuse_unsigned_call();
+    }
+
+    // Other requests without a signature header go to S3, which allows presigned URLs and unsigned
     // requests. The exception is a request with `x-amz-target`, which marks a JSON API call.
     let is_for_s3 = match RequestSignature::from_headers(request.headers()) {
         Some(signature) => signature.service == "s3",

@@ -8,7 +8,8 @@ use std::collections::BTreeMap;
 
 use api::ids::Name;
 use api::protocol::command::Precondition;
-use axum::http::{StatusCode, header};
+use axum::extract::Request;
+use axum::http::{HeaderValue, Method, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use client::ClientError;
 use coordinator_core::kinds::alarm::name_from_title;
@@ -73,6 +74,25 @@ pub(crate) async fn handle_request(api: &ApiContext, caller: &ApiCaller, body: &
          <RequestId>{request_id}</RequestId></ResponseMetadata></{operation}Response>"
     );
     ([(header::CONTENT_TYPE, "text/xml")], xml).into_response()
+}
+
+/// Returns whether a request in AWS's query protocol has no signature. Clients send STS's
+/// `AssumeRoleWithWebIdentity` and `AssumeRoleWithSAML` like this.
+pub(crate) fn is_unsigned_call(request: &Request) -> bool {
+    let is_form =
+        |it: &HeaderValue| it.as_bytes().starts_with(b"application/x-www-form-urlencoded");
+    request.uri().path() == "/"
+        && request.method() == Method::POST
+        && !request.headers().contains_key(header::AUTHORIZATION)
+        && !request.headers().contains_key("x-amz-target")
+        && request.headers().get(header::CONTENT_TYPE).is_some_and(is_form)
+}
+
+/// Responds in the query protocol, because its clients cannot read the errors of S3.
+pub(crate) fn refuse_unsigned_call() -> Response {
+    let message = "the request is not signed, and no role can be assumed here: use the keys from \
+                   `cluster env`";
+    (StatusCode::FORBIDDEN, xml_error("MissingAuthenticationToken", message)).into_response()
 }
 
 fn caller_identity(caller: &ApiCaller) -> String {

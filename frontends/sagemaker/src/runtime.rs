@@ -52,7 +52,9 @@ pub(crate) async fn read_body(body: Body) -> Result<Bytes> {
         let read_error = |error| invalid_request(format!("cannot read the request: {error}"));
         buffer.extend_from_slice(&chunk.map_err(read_error)?);
         if buffer.len() > MAX_BODY_BYTES {
-            return Err(body_too_large(&format!("it is larger than {MAX_BODY_BYTES} bytes")));
+            return Err(body_too_large(&format!(
+                "it is larger than {MAX_BODY_BYTES} bytes, and serve.body_max may allow less"
+            )));
         }
     }
     Ok(buffer.into())

@@ -20,6 +20,8 @@ CRATE = pathlib.Path(__file__).parents[3] / "frontends/sagemaker"
 CLASSES = ["applied", "nested", "maps", "harmless", "reported", "protections", "refused"]
 UNAPPLIED_CLASSES = ["reported", "protections", "refused"]
 EMBEDDED_OPERATIONS = json.loads((CRATE / "src/api-model.json").read_text())["operations"]
+# boto3 sends two of STS's operations without a signature, and they get the last code.
+NOT_OFFERED_CODES = {"UnknownOperationException", "InvalidAction", "MissingAuthenticationToken"}
 EMPTY_ZIP = b"PK\x05\x06" + bytes(18)
 CLIENT_CONFIG = Config(
     parameter_validation=False, inject_host_prefix=False, retries={"total_max_attempts": 1}
@@ -72,9 +74,7 @@ def is_offered(client: Any, operation: str) -> bool:
     try:
         getattr(client, xform_name(operation))(**request)
     except ClientError as error:
-        # An unsigned request reaches no service, so its error has no code.
-        code = error.response.get("Error", {}).get("Code")
-        return code not in {"UnknownOperationException", "InvalidAction", None}
+        return error.response["Error"]["Code"] not in NOT_OFFERED_CODES
     return True
 
 
