@@ -3,42 +3,58 @@
 
 #![allow(unsafe_code, reason = "madvise and the allocator's options have no safe form")]
 
-use std::ffi::{c_int, c_long};
+use std::ffi::c_long;
+use std::time::Duration;
 use std::{fs, ptr};
 
-use libmimalloc_sys as _;
+use libmimalloc_sys::{
+    mi_collect, mi_option_allow_thp, mi_option_arena_purge_mult, mi_option_purge_delay,
+    mi_option_set,
+};
 
-unsafe extern "C" {
-    fn mi_option_set(option: c_int, value: c_long);
-}
-
-/// The index of `mi_option_purge_delay` in `mimalloc.h`. The option's value is in milliseconds.
-const PURGE_DELAY_OPTION: c_int = 15;
-/// The index of `mi_option_arena_purge_mult`, which multiplies the delay for large blocks.
-const ARENA_PURGE_FACTOR_OPTION: c_int = 24;
-/// The index of `mi_option_allow_thp`. With its default of 2, only whole huge pages are returned.
-const ALLOW_HUGE_PAGES_OPTION: c_int = 43;
+/// With mimalloc's default of one second, small allocations land in a large freed block and keep
+/// all of it resident.
+const PURGE_DELAY_MS: c_long = 10;
+const RELEASE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Makes the allocators return freed memory promptly. Child processes do not inherit this. Requires
 /// a Tokio runtime.
 pub fn keep_heap_small() {
-    // With the default delay of one second, small allocations land in a large freed block and keep
-    // all of it resident.
     // SAFETY: each call only stores a number, which other threads may read as the old or the new one.
     unsafe {
-        mi_option_set(PURGE_DELAY_OPTION, 10);
-        mi_option_set(ARENA_PURGE_FACTOR_OPTION, 1);
-        mi_option_set(ALLOW_HUGE_PAGES_OPTION, 1);
+        mi_option_set(mi_option_purge_delay, PURGE_DELAY_MS);
+        // This factor multiplies the delay for large blocks.
+        mi_option_set(mi_option_arena_purge_mult, 1);
+        // With the default of 2, only whole huge pages are returned.
+        mi_option_set(mi_option_allow_thp, 1);
     }
     avoid_huge_pages();
     #[cfg(target_env = "gnu")]
-    trim_glibc_heap();
+    limit_glibc_heap();
+
+    tokio::spawn(async {
+        loop {
+            tokio::time::sleep(RELEASE_INTERVAL).await;
+            let _ = tokio::task::spawn_blocking(release_free_memory).await;
+        }
+    });
 }
 
-/// Limits and periodically trims glibc's heap, which SQLite and zstd use. By default it has many
-/// per-thread arenas, and each stays at its peak size.
+/// Returns free pages to the kernel. On its own, mimalloc does so only after many allocations, so a
+/// quiet process would keep its peak memory for a long time.
+fn release_free_memory() {
+    // SAFETY: both calls only release free pages, and take the allocator's locks.
+    unsafe {
+        mi_collect(true);
+        #[cfg(target_env = "gnu")]
+        libc::malloc_trim(0);
+    }
+}
+
+/// Limits glibc's heap, which SQLite and zstd use. By default it has many per-thread arenas, and
+/// each stays at its peak size.
 #[cfg(target_env = "gnu")]
-fn trim_glibc_heap() {
+fn limit_glibc_heap() {
     // Setting the thresholds also stops glibc from raising them after each large block.
     // SAFETY: glibc takes its lock for these calls.
     unsafe {
@@ -46,14 +62,6 @@ fn trim_glibc_heap() {
         libc::mallopt(libc::M_TRIM_THRESHOLD, 512 << 10);
         libc::mallopt(libc::M_ARENA_MAX, 1);
     }
-
-    tokio::spawn(async {
-        loop {
-            tokio::time::sleep(std::time::Duration::from_secs(10)).await;
-            // SAFETY: `malloc_trim` only releases free pages, under the arena locks.
-            let _ = tokio::task::spawn_blocking(|| unsafe { libc::malloc_trim(0) }).await;
-        }
-    });
 }
 
 /// Disables transparent huge pages for the heap. A server's heap is sparse, and one used page makes
@@ -74,5 +82,41 @@ fn avoid_huge_pages() {
             // SAFETY: this advice does not change memory contents.
             unsafe { libc::madvise(start, mapping.len(), libc::MADV_NOHUGEPAGE) };
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use libmimalloc_sys::{mi_free, mi_malloc};
+
+    use super::*;
+
+    fn resident_anonymous_bytes() -> usize {
+        let status = fs::read_to_string("/proc/self/status").expect("the process status");
+        let field = status.lines().find_map(|line| line.strip_prefix("RssAnon:"));
+        let kibibytes = field.and_then(|it| it.trim().strip_suffix(" kB")?.parse::<usize>().ok());
+        kibibytes.expect("a size in kB") << 10
+    }
+
+    #[test]
+    fn freed_memory_is_released_without_further_allocations() {
+        // mimalloc would release 32 MiB or more at once, without being asked.
+        const BLOCK_BYTES: usize = 16 << 20;
+
+        // SAFETY: the block is written within its size, and is not used after it is freed.
+        let peak_bytes = unsafe {
+            let block = mi_malloc(BLOCK_BYTES);
+            assert!(!block.is_null());
+            block.write_bytes(1, BLOCK_BYTES);
+
+            let peak_bytes = resident_anonymous_bytes();
+            mi_free(block);
+            peak_bytes
+        };
+
+        release_free_memory();
+
+        let released_bytes = peak_bytes.saturating_sub(resident_anonymous_bytes());
+        assert!(released_bytes > BLOCK_BYTES / 2, "only {released_bytes} bytes were released");
     }
 }
