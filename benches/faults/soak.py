@@ -33,6 +33,7 @@ from pathlib import Path
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 import results
+import soak_caches
 import soak_growth
 import soak_sharing
 from harness.cluster import free_ports, wait_until
@@ -260,7 +261,20 @@ class SoakRun:
                     self.record_error(f"{label} has ended by itself, with {process.returncode}")
                     cluster.start(name)
 
+    def warm_up(self) -> None:
+        # Only the leader receives log lines, and n1 leads in both measurement windows.
+        self.force_leader("n1")
+
+        self.log("fill the leader's cache of log lines")
+        soak_caches.fill_log_cache(self.cluster)
+
+        self.log("fill the cache of request results")
+        soak_caches.fill_request_results(self.cluster)
+
     def load(self) -> None:
+        self.log("start the load")
+        self.began = time.monotonic()
+
         threads = [threading.Thread(target=self.watch, daemon=True)]
         for workload in self.works:
             numbers = itertools.count(1)
@@ -435,6 +449,7 @@ def main() -> None:
         second_cluster.open()
 
         run = SoakRun(cluster, second_cluster, args)
+        run.warm_up()
         run.load()
         soak_growth.plot(run.samples, args.minutes, run.faults, args.plot)
         soak_growth.check_growth(run.samples)

@@ -99,19 +99,22 @@ class Adoptions(StreamingJobs):
         raise UnexpectedResponseError(f"the store does not describe `{name}` as stopped")
 
     def do(self, number: int) -> None:
-        original = self.submit_job(number)
-        self.stopped_statuses[number] = self.stop_after_checkpoint(original)
-        name = f"{self.name_prefix}{number}"
+        name = self.submit_job(number)
+        self.stopped_statuses[number] = self.stop_after_checkpoint(name)
         self.wait_for_description(name)
 
+        reference = name
+        if number % 2:
+            # The id differs from the name if the job was submitted during a store outage.
+            reference = "@" + self.cluster.ask(f"get job {name}")[-1]["id"]
+
         # While roles are on, only an administrator may adopt a run.
-        self.second_cluster.ask(
-            f"resume @{original}" if number % 2 else f"resume {name}", user="admin"
-        )
+        self.second_cluster.ask(f"resume {reference}", user="admin")
+
         if self.keeps_original(number):
-            self.cluster.ask(f"resume {original}")
+            self.cluster.ask(f"resume {name}")
         else:
-            self.cluster.ask(f"delete --kind job {original}")
+            self.cluster.ask(f"delete --kind job {name}")
         self.acknowledge(number)
 
     def find(self) -> dict[int, list[Any]]:
