@@ -1,7 +1,7 @@
 """Fills the leader's bounded caches before `soak.py` starts its load.
 
-Under the steady load, these caches would take about an hour to fill, and their growth would look
-like a leak.
+Under the steady load, these caches could still be filling in the first measurement window, and
+their growth would look like a leak.
 """
 
 import json

@@ -91,8 +91,8 @@ class SoakCluster(Cluster):
             "MINIO_ROOT_PASSWORD": object_stores.SECRET,
         }
         self.env |= {"MINIO_UPDATE": "off", "MINIO_BROWSER": "off"}
-        # Workers scan the host's cache every ten minutes. With the user's own cache, their memory
-        # would depend on what other programs have put there.
+        # Workers scan the host's cache when it may exceed its limit. With the user's own cache,
+        # their memory would depend on what other programs have put there.
         self.env |= {"XDG_CACHE_HOME": str(folder / "cache")}
         self.command_lines: dict[str, list[str]] = {}
 
