@@ -46,8 +46,8 @@ LEADER_FAULT_PERIODS = [(0, 2.8 / 9), (4 / 9, 4.8 / 9)]
 # Maps each target to (process to kill, process to pause). A restart frees whatever a process has leaked. Kills
 # therefore always hit the same coordinator and worker, so that leaks stay visible in the others.
 VICTIMS = {"follower": ("n3", "n2"), "worker": ("w2", "w1"), "s3": ("s3", "s3")}
-# Maps the start of each long store outage, as a fraction of the run, to the fault of MinIO. Both
-# faults occur before the first measurement window, so that buffers have reached their peak by then.
+# Maps the start of each long store outage, as a fraction of the run, to the fault of MinIO. One kill and
+# one pause occur before the first measurement window, so that buffers have reached their peak by then.
 LONG_OUTAGES = {0.8 / 9: "kill", 1.8 / 9: "pause", 5.8 / 9: "kill"}
 # The length of those outages in a full run. It exceeds `recovery.hang_min`, `worker.stop_timeout`
 # and `store.patience`, none of which may end a job that waits for the store.
@@ -167,6 +167,9 @@ class SoakRun:
         """Makes the store unavailable while a job streams from it."""
         scaled_seconds = LONG_OUTAGE_SECONDS * self.given.minutes / FULL_RUN_MINUTES
         seconds = self.given.outage_seconds or scaled_seconds
+
+        # An outage raises the leader's peak memory. n1 must reach that peak before it is measured.
+        self.force_leader("n1")
         job = wait_until("a streaming job", self.streaming_jobs.find_training_job)
 
         self.log(f"{action} the store for {seconds:.0f} s, while `{job}` streams")
