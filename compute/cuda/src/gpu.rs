@@ -13,6 +13,7 @@ use crate::error::{Error, unwrap_or_raise};
 use crate::functions::RawHandle;
 use crate::library::{CUDA_13, Libraries, VOLTA, install_advice, no_gpu_error};
 use crate::stream::{Event, Stream};
+use crate::trace::Trace;
 
 /// Calls a driver function in a GPU's context and returns a `Result`. Requires an `unsafe` block.
 macro_rules! driver {
@@ -52,6 +53,16 @@ pub(crate) struct GpuState {
     pub staging: Mutex<StagingPool>,
     pub precision: Mutex<Precision>,
     pub blas: Mutex<Option<CublasContext>>,
+    pub trace: Mutex<Option<Trace>>,
+}
+
+/// A GPU's memory in bytes, as `nvidia-smi` counts it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct MemoryUse {
+    /// The most that has been in use.
+    pub peak: usize,
+    /// The GPU's capacity.
+    pub total: usize,
 }
 
 /// A GPU's model and capabilities.
@@ -212,6 +223,7 @@ impl Gpu {
             staging: Mutex::default(),
             precision: Mutex::default(),
             blas: Mutex::default(),
+            trace: Mutex::default(),
         }))))
     }
 
@@ -247,6 +259,12 @@ impl Gpu {
         // SAFETY: the driver writes only to `free` and `total`.
         unwrap_or_raise(unsafe { driver!(self, cuMemGetInfo_v2(&mut free, &mut total)) });
         (free, total)
+    }
+
+    /// Returns the memory in use. The pool never gives memory back, so that is also the peak.
+    pub fn memory_use(self) -> MemoryUse {
+        let (free, total) = self.memory_info();
+        MemoryUse { peak: total - free, total }
     }
 
     /// Makes this GPU's context current on the calling thread, as other NVIDIA libraries require.

@@ -24,14 +24,16 @@ mod source;
 mod staging;
 mod stream;
 pub mod testing;
+mod trace;
 
 pub use blas::Matrix;
 pub use buffer::{Buffer, Element};
 pub use compiler::{CompileOutput, Compiler, source_digest};
 pub use error::{Error, catch};
-pub use gpu::{Gpu, GpuProperties, Precision};
+pub use gpu::{Gpu, GpuProperties, MemoryUse, Precision};
 pub use kernel::{Argument, Grid};
 pub use kernel_validation::RejectedKernel;
 pub use library::Libraries;
 pub use source::Source;
 pub use stream::{Event, Stream};
+pub use trace::{Span, Work};
