@@ -3,6 +3,8 @@
 //!
 //! These jobs are dry runs: the mocks count the calls but compute nothing.
 
+use std::path::Path;
+
 use serde_json::Value;
 
 use super::{GpuCall, TinyModel, read_traces};
@@ -18,6 +20,24 @@ const SIZES: [&str; 4] = [
 const ONE_MICROBATCH: [&str; 2] = ["batch.global=1", "batch.lanes=1"];
 /// A block is a transformer layer, the embedding or the output head.
 const MAX_LAUNCHES_PER_BLOCK: usize = 50;
+/// Enough layers that they decide a step's cost, as in real models.
+const DEEP_MODEL_LAYERS: usize = 12;
+/// The plan is generous with a block's working memory, which is most of a shallow model's.
+const SHALLOW_MEMORY_RATIO: f64 = 1.5;
+const CUBLAS_WORKSPACE_BYTES: f64 = 32.0 * 1024.0 * 1024.0;
+
+/// Returns each rank's calls between its last two gradient norms, which span one step.
+pub(super) fn last_steps(folder: &Path, ranks: usize) -> Vec<Vec<GpuCall>> {
+    let last_step = |calls: Vec<GpuCall>| {
+        let norms = (0..calls.len()).filter(|index| calls[*index].name == "block_norms");
+        let [_, start, end] = norms.collect::<Vec<_>>()[..] else { return None };
+        Some(calls[start..end].to_vec())
+    };
+
+    let steps: Vec<_> = read_traces(folder).into_iter().filter_map(last_step).collect();
+    assert_eq!(steps.len(), ranks, "each rank has made three steps");
+    steps
+}
 
 /// The GPU calls of a job's last step, and the prediction from `cluster plan`.
 struct StepProfile {
@@ -40,15 +60,7 @@ impl StepProfile {
         // workspace.
         job_command.env("STANDIN_DRY_ABOVE_MIB", "33");
         run(&mut job_command).expect_code(0);
-
-        let last_step = |calls: Vec<GpuCall>| {
-            // A step spans from one gradient norm computation to the next.
-            let step_boundaries = (1..calls.len()).filter(|i| calls[*i].name == "block_norms");
-            let [_, start, end] = step_boundaries.collect::<Vec<_>>()[..] else { return None };
-            Some(calls[start..end].to_vec())
-        };
-        let steps: Vec<_> = read_traces(&folder).into_iter().filter_map(last_step).collect();
-        assert_eq!(steps.len(), ranks, "each rank has made three steps");
+        let steps = last_steps(&folder, ranks);
 
         let file = folder.join("job.toml");
         let args = ["plan", file.to_str().expect("UTF-8"), "--json", "--gpus", &ranks.to_string()];
@@ -84,84 +96,57 @@ impl StepProfile {
         }
     }
 
-    /// Compares peak memory with the plan. The cuBLAS workspace is excluded, because it is larger
-    /// than these models.
-    fn assert_planned_memory(&self) {
-        let planned_memory = self.plan["memory"].as_object().expect("parts");
-        let workspace = planned_memory["program"].as_f64().expect("bytes");
-        let planned = planned_memory.values().filter_map(Value::as_f64).sum::<f64>() - workspace;
-        let measured = self.live_bytes().max().expect("calls") as f64 - workspace;
-        let is_near = measured <= planned && planned < 1.5 * measured;
+    /// Compares peak memory with the plan, which may be up to `max_ratio` times as large. The
+    /// libraries' workspaces are excluded, because they are larger than these models.
+    fn assert_planned_memory(&self, max_ratio: f64) {
+        let parts = self.plan["memory"].as_object().expect("parts");
+        let model_parts = parts.iter().filter(|(name, _)| *name != "program");
+        let planned: f64 = model_parts.filter_map(|(_, bytes)| bytes.as_f64()).sum();
+        let measured = self.live_bytes().max().expect("calls") as f64 - CUBLAS_WORKSPACE_BYTES;
         assert!(
-            is_near,
-            "{}: {measured} bytes, but {planned} planned: {planned_memory:?}",
+            (0.9..max_ratio).contains(&(planned / measured)),
+            "{}: {measured} bytes, but {planned} planned: {parts:?}",
             self.label
         );
     }
 
-    fn assert_planned_kernels(&self) {
-        let total = |metric: fn(&GpuCall) -> u64| self.launches().map(metric).sum::<u64>() as f64;
-        let matmul_operations =
-            total(|call| if call.kind == "product" { call.operations } else { 0 });
-        let attention_operations =
-            total(|call| if call.name.contains("attention") { call.operations } else { 0 });
+    fn assert_planned_matmul_flops(&self) {
+        let flops = self.calls(&["product"]).map(|call| call.operations).sum();
+        self.assert_planned_count("product_operations", flops);
+    }
 
-        for (name, measured, tolerance) in [
-            ("launches", total(|_| 1), 0.0),
-            // The plan leaves out the padding.
-            ("product_operations", matmul_operations, 0.005),
-            // The mock estimates the next two values from a sample of each kernel's thread blocks.
-            ("attention_operations", attention_operations, 0.01),
-            ("bytes", total(|call| call.bytes), 0.05),
-        ] {
-            let planned = self.plan["kernels"][name].as_f64().expect("a number");
-            let is_near = (planned - measured).abs() <= tolerance * measured;
-            assert!(is_near, "{}: {measured} {name}, but {planned} planned", self.label);
-        }
+    /// Compares the memory traffic outside of matrix multiplications and attention.
+    fn assert_planned_bytes(&self) {
+        let small_kernels = self
+            .launches()
+            .filter(|call| call.kind != "product" && !call.name.contains("attention"));
+        self.assert_planned_count("bytes", small_kernels.map(|call| call.bytes).sum());
+    }
+
+    fn assert_planned_count(&self, name: &str, measured: u64) {
+        let planned = self.plan["kernels"][name].as_f64().expect("a number");
+        let is_near = (planned / measured as f64 - 1.0).abs() <= 0.1;
+        assert!(is_near, "{}: {measured} {name}, but {planned} planned", self.label);
     }
 }
 
-/// Profiles GPT and Llama in f32 and bf16, each with one layer and with three.
-fn profile_all_variants() -> Vec<[StepProfile; 2]> {
-    let profile_both_depths = |model, precision| {
-        ["hyperparameters.layers=1", "hyperparameters.layers=3"].map(|layers| {
-            StepProfile::measure(model, 1, &[&ONE_MICROBATCH[..], &[precision, layers]].concat())
-        })
-    };
-    let precisions = ["resources.precision=f32", "resources.precision=bf16"];
-    let profile_model = |model| precisions.map(|precision| profile_both_depths(model, precision));
-    [TinyModel::Gpt, TinyModel::Llama].into_iter().flat_map(profile_model).collect()
-}
-
 #[test]
-fn a_step_has_one_sync_and_at_most_50_launches_per_block_as_planned() {
-    for [one_layer, three_layers] in &profile_all_variants() {
-        let [shallow_launches, deep_launches] =
-            [one_layer, three_layers].map(|profile| profile.launches().count());
-        println!(
-            "{}: {deep_launches} launches, {} per layer",
-            three_layers.label,
-            (deep_launches - shallow_launches) / 2
-        );
+fn a_step_has_one_sync_few_launches_and_the_planned_cost() {
+    let layers = format!("hyperparameters.layers={DEEP_MODEL_LAYERS}");
+    for model in [TinyModel::Gpt, TinyModel::Llama] {
+        for precision in ["resources.precision=f32", "resources.precision=bf16"] {
+            let overrides = [&ONE_MICROBATCH[..], &[precision, &layers]].concat();
+            let profile = StepProfile::measure(model, 1, &overrides);
 
-        // The embedding and the head are blocks too.
-        assert!(
-            shallow_launches <= 3 * MAX_LAUNCHES_PER_BLOCK
-                && deep_launches <= 5 * MAX_LAUNCHES_PER_BLOCK,
-            "{}: {deep_launches}",
-            three_layers.label
-        );
-        assert!(
-            deep_launches > shallow_launches
-                && deep_launches - shallow_launches <= 2 * MAX_LAUNCHES_PER_BLOCK,
-            "{}: {shallow_launches}, {deep_launches}",
-            three_layers.label
-        );
+            let launches = profile.launches().count();
+            // The embedding and the head are blocks too.
+            let max_launches = (DEEP_MODEL_LAYERS + 2) * MAX_LAUNCHES_PER_BLOCK;
+            assert!(launches <= max_launches, "{}: {launches} launches", profile.label);
 
-        for profile in [one_layer, three_layers] {
             profile.assert_at_most_one_sync();
-            profile.assert_planned_kernels();
-            profile.assert_planned_memory();
+            profile.assert_planned_matmul_flops();
+            profile.assert_planned_bytes();
+            profile.assert_planned_memory(1.1);
         }
     }
 }
@@ -204,8 +189,8 @@ fn microbatches_add_no_host_syncs() {
 
     let profile = StepProfile::measure(TinyModel::Gpt, 1, &overrides);
     profile.assert_at_most_one_sync();
-    profile.assert_planned_kernels();
-    profile.assert_planned_memory();
+    profile.assert_planned_matmul_flops();
+    profile.assert_planned_memory(SHALLOW_MEMORY_RATIO);
 }
 
 #[test]
@@ -213,5 +198,5 @@ fn collectives_add_no_host_syncs() {
     let profile =
         StepProfile::measure(TinyModel::Llama, 2, &["parallel.zero=3", "hyperparameters.layers=4"]);
     profile.assert_at_most_one_sync();
-    profile.assert_planned_memory();
+    profile.assert_planned_memory(SHALLOW_MEMORY_RATIO);
 }

@@ -6,7 +6,8 @@ use std::path::{Path, PathBuf};
 use serde_json::Value;
 
 use super::TinyModel::Gpt;
-use super::{GpuCall, assert_near, losses, read_traces, with_mock_libraries};
+use super::counts::last_steps;
+use super::{GpuCall, assert_near, losses, with_mock_libraries};
 use crate::common::{
     CommandOutput, RunningProcess, build_cli_command, eventually, free_ports, invoke_cli_json,
     json_lines, new_scratch_dir, repo_path, roles, run, submit, weights_digest, with_overrides,
@@ -44,19 +45,6 @@ fn start_cluster(folder: &Path) -> (PathBuf, Vec<RunningProcess>) {
     (client_config, processes)
 }
 
-/// Returns the calls of all ranks between their last two gradient norms, which span one step.
-fn last_step_calls(folder: &Path) -> Vec<GpuCall> {
-    let last_step = |calls: Vec<GpuCall>| {
-        let norms = (0..calls.len()).filter(|index| calls[*index].name == "block_norms");
-        let [_, start, end] = norms.collect::<Vec<_>>()[..] else { return None };
-        Some(calls[start..end].to_vec())
-    };
-
-    let steps: Vec<_> = read_traces(folder).into_iter().filter_map(last_step).collect();
-    assert_eq!(steps.len(), 4, "each rank has made three steps");
-    steps.concat()
-}
-
 /// Trains with the `parallel` settings, and compares the traffic with the plan. Returns the job's
 /// output and the calls of its last step.
 fn train_and_check_traffic(parallel: &[&str]) -> (CommandOutput, Vec<GpuCall>) {
@@ -67,7 +55,7 @@ fn train_and_check_traffic(parallel: &[&str]) -> (CommandOutput, Vec<GpuCall>) {
     let (client_config, processes) = start_cluster(folder);
     let output = submit(&job, &client_config, &overrides).finish().expect_code(0);
     processes.into_iter().rev().for_each(RunningProcess::stop);
-    let calls = last_step_calls(folder);
+    let calls = last_steps(folder, 4).concat();
 
     let args = ["plan", job.to_str().expect("UTF-8"), "--json", "--hosts", "2", "--gpus", "2"];
     let plan_command = build_cli_command(&folder.join("plan"), &args);

@@ -1,7 +1,7 @@
 //! Resolves `parallel.plan = "auto"` for the GPUs that the cluster's workers report.
 //!
 //! Of the chosen settings, only `tensor` affects the result. It comes from the *reference plan*,
-//! which depends on neither the hosts nor the release, unless too few GPUs can hold that plan.
+//! which does not depend on the hosts, unless too few GPUs can hold that plan.
 
 use std::collections::BTreeSet;
 use std::num::NonZeroU32;
@@ -155,7 +155,7 @@ fn adapt_reference_plan(
         return Ok(GpuChoice { plan, advice });
     }
 
-    // Earlier releases ran this plan even on GPUs where it leaves less than the usual margin.
+    // Keeping the result is worth less than the usual margin of memory.
     if reference.memory.total() <= cluster.device.memory.0 as f64 {
         let advice = "Little memory is left: if it runs out, choose settings with `cluster plan`";
         return Ok(GpuChoice { plan: reference.clone(), advice: Some(advice.to_owned()) });
@@ -197,7 +197,7 @@ fn suggest_faster_tensor(
     let best = find_gpu_plan(workload, cluster, None).ok()?;
     let tensor = best.mesh.tensor;
 
-    // A plan's own time may be for larger hosts, or for the flat protocol.
+    // A plan's own time may be for larger hosts, or for the flat protocol's rounds.
     let seconds = |plan: &ParallelPlan| step_time(&workload, &plan.mesh, cluster).total();
     let gain = seconds(chosen) / seconds(&best) - 1.0;
 
@@ -210,18 +210,23 @@ fn suggest_faster_tensor(
     })
 }
 
-/// Returns the plan for the assumed hosts. It is that of earlier releases, if they found one.
+/// Returns the plan for the assumed hosts. On CPUs, it is that of earlier releases, if they found
+/// one.
 fn find_reference_plan(
     workload: Workload,
     assumed: &ClusterTopology,
     tensor: Option<usize>,
 ) -> Result<ParallelPlan, PlanError> {
+    if !assumed.device.is_cpu {
+        return find_gpu_plan(workload, assumed, tensor);
+    }
+
     find_plan(workload.with_flat_protocol(), assumed, tensor)
         .or_else(|_| find_plan(workload, assumed, tensor))
 }
 
-/// Returns the best plan for the cluster's GPUs. Accepts every plan that fits them by the estimates
-/// of earlier releases.
+/// Returns the best plan for the cluster's GPUs. A plan that fits only with the flat protocol is
+/// accepted too, because a job that runs out of memory restarts with that protocol.
 fn find_gpu_plan(
     workload: Workload,
     cluster: &ClusterTopology,

@@ -21,7 +21,10 @@ pub struct DeviceProfile {
     /// The fraction of `flops` that matrix multiplications achieve.
     pub efficiency: f64,
     /// A GPU's reduced-precision throughput.
-    tensor_cores: Option<TensorCores>,
+    pub(super) tensor_cores: Option<TensorCores>,
+    /// The speed of a GPU's other kernels.
+    #[serde(default)]
+    pub(super) kernels: KernelRates,
     /// Memory per rank.
     pub memory: ByteSize,
     /// Bytes per second read from or written to device memory.
@@ -43,10 +46,30 @@ pub struct DeviceProfile {
 /// Peak tensor core FLOPS, and the fraction that matrix multiplications achieve.
 #[derive(Clone, Copy, Debug, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct TensorCores {
+pub(super) struct TensorCores {
     tf32: f64,
-    bf16: f64,
+    pub bf16: f64,
     efficiency: f64,
+}
+
+/// The speed of a GPU's kernels apart from matrix multiplications.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct KernelRates {
+    /// The fraction of the bf16 peak that attention achieves on long sequences, with heads of up
+    /// to 64 features.
+    pub attention_64: f64,
+    /// The same with heads of up to 128 features.
+    pub attention_128: f64,
+    /// The fraction of the f32 peak that attention achieves without tensor cores.
+    pub plain_attention: f64,
+    /// Attention takes as long as if each token attended to a sequence this much longer, because
+    /// it computes whole tiles and has fixed costs.
+    pub attention_overhead_tokens: f64,
+    /// The fraction of the memory bandwidth that the remaining kernels achieve.
+    bandwidth: f64,
+    /// Kernels that the host launches per second.
+    pub launch_rate: f64,
 }
 
 /// The device is not listed in `devices.toml`.
@@ -103,6 +126,24 @@ impl DeviceProfile {
         })
     }
 
+    /// Returns the data sheet's peak FLOPS of a GPU such as "NVIDIA H200", if it is listed.
+    pub fn peak_flops(gpu_name: &str, precision: Precision) -> Option<f64> {
+        let gpu = Gpu { id: 0, kind: gpu_name.to_owned(), memory: ByteSize(0) };
+        let name = Self::name_for_gpu(&gpu)?;
+        // The entries describe whole SXM modules. Only an A100 is as fast on a PCIe card.
+        let is_card = gpu_name.contains("PCIe") || gpu_name.contains("NVL");
+        if gpu_name.contains("MIG") || (is_card && !name.starts_with("a100")) {
+            return None;
+        }
+
+        let device = Self::from_name(name).ok()?;
+        match precision {
+            Precision::F32 => Some(device.flops),
+            Precision::Tf32 => device.tensor_cores.map(|cores| cores.tf32),
+            Precision::Bf16 => device.tensor_cores.map(|cores| cores.bf16),
+        }
+    }
+
     /// Returns the FLOPS that matrix multiplications achieve at `precision`.
     pub(super) fn matmul_flops(&self, precision: Precision) -> f64 {
         match (self.tensor_cores, precision) {
@@ -110,6 +151,11 @@ impl DeviceProfile {
             (Some(cores), Precision::Bf16) => cores.bf16 * cores.efficiency,
             _ => self.flops * self.efficiency,
         }
+    }
+
+    /// Returns the bytes per second that a GPU's memory-bound kernels read and write.
+    pub(super) fn kernel_bandwidth(&self) -> f64 {
+        self.kernels.bandwidth * self.memory_bandwidth
     }
 }
 

@@ -5,7 +5,6 @@ use collective::{LaneTree, traffic};
 
 use crate::device::ClusterTopology;
 use crate::formulas::{F32_BYTES, ParallelLayout, Workload, amount_if};
-use crate::kernels::BANDWIDTH_EFFICIENCY;
 use crate::time::{LINK_EFFICIENCY, ring_time};
 
 /// The fixed cost of an NCCL call.
@@ -25,7 +24,7 @@ pub(super) struct ExchangeTimes {
 
 impl ExchangeTimes {
     /// Estimates the times from the bytes that `collective` says the GPUs send.
-    pub(super) fn hierarchical(
+    pub(super) fn estimate(
         workload: &Workload,
         mesh: &ParallelLayout,
         cluster: &ClusterTopology,
@@ -48,32 +47,6 @@ impl ExchangeTimes {
         Self {
             tensor_all_reduce: group(mesh.tensor, 1).all_reduce_time(activation_bytes, mesh.tensor),
             gradient_sync: scatter_time * workload.round_count(mesh) as f64 + replica_time,
-            weight_sync: gather_time * workload.gather_count(mesh) as f64,
-        }
-    }
-
-    /// Returns the estimates of earlier releases, which decide the `tensor` of automatic plans.
-    pub(super) fn flat(
-        workload: &Workload,
-        mesh: &ParallelLayout,
-        cluster: &ClusterTopology,
-    ) -> Self {
-        let sizes = &workload.sizes;
-        let determinism = workload.determinism;
-        let group = |ranks, stride| GpuGroup { ranks, stride, cluster, determinism };
-        let activation_bytes = F32_BYTES * sizes.width as f64 * workload.microbatch_tokens();
-
-        let lanes = workload.lanes_per_rank(mesh);
-        let parameter_bytes = F32_BYTES * mesh.parameters_per_rank(sizes);
-        let data_group = group(mesh.data, mesh.tensor);
-        let gather_time = ring_time(parameter_bytes, mesh.data, mesh.tensor, cluster);
-
-        Self {
-            tensor_all_reduce: group(mesh.tensor, 1).flat_all_reduce_time(activation_bytes, 1),
-            gradient_sync: match mesh.zero {
-                0 | 1 => data_group.flat_all_reduce_time(parameter_bytes, lanes.count_ones()),
-                _ => lanes as f64 * data_group.all_to_all_time(parameter_bytes),
-            },
             weight_sync: gather_time * workload.gather_count(mesh) as f64,
         }
     }
@@ -113,28 +86,6 @@ impl GpuGroup<'_> {
         }
     }
 
-    /// Returns the seconds of an all-reduce in the flat protocol, where an ordered sum makes each
-    /// rank send `partial_sums` buffers.
-    fn flat_all_reduce_time(&self, bytes: f64, partial_sums: u32) -> f64 {
-        if self.ranks == 1 || self.determinism == Determinism::Relaxed {
-            return self.all_reduce_time(bytes, self.ranks);
-        }
-
-        f64::from(partial_sums) * self.all_to_all_time(bytes)
-            + NCCL_LATENCY_SECONDS
-            + self.ring_phase_time(bytes)
-    }
-
-    /// Returns the seconds for every rank to send each shard directly to its owner.
-    fn all_to_all_time(&self, bytes: f64) -> f64 {
-        let Self { ranks, stride, cluster, .. } = *self;
-        let ranks_on_host = (cluster.ranks_per_host / stride).clamp(1, ranks);
-        let network_bytes = bytes * (1.0 - ranks_on_host as f64 / ranks as f64);
-        let network_time = network_bytes / (LINK_EFFICIENCY * cluster.device.network_bandwidth);
-
-        ring_time(bytes, ranks, stride, cluster).max(network_time)
-    }
-
     fn ring_phase_time(&self, bytes: f64) -> f64 {
         ring_time(bytes, self.ranks, self.stride, self.cluster) + NCCL_LATENCY_SECONDS
     }
@@ -157,8 +108,7 @@ impl GpuGroup<'_> {
         let transfer_time = |bytes: u64, bandwidth: f64| {
             bytes as f64 / (LINK_EFFICIENCY * bandwidth) + NCCL_LATENCY_SECONDS
         };
-        let kernel_time =
-            RELAY_MEMORY_PASSES * bytes / (BANDWIDTH_EFFICIENCY * device.memory_bandwidth);
+        let kernel_time = RELAY_MEMORY_PASSES * bytes / device.kernel_bandwidth();
         let relay_time = kernel_time + transfer_time(network_bytes, device.network_bandwidth);
         transfer_time(host_bytes, device.host_bandwidth) + amount_if(network_bytes > 0, relay_time)
     }

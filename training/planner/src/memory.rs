@@ -5,16 +5,15 @@
 //! operations; Rajbhandari et al. 2020, "ZeRO: memory optimizations toward training trillion parameter models".
 
 use algorithms::{CPU_TARGETS_PER_CHUNK, gpu_targets_per_chunk};
-use api::job::PipelineSchedule;
+use api::job::{PipelineSchedule, Precision};
 use collective::Protocol;
 use serde::Serialize;
 
 use super::device::DeviceProfile;
 use super::formulas::{
-    F32_BYTES, ParallelLayout, ParameterCounts, Workload, amount_if, key_value_width,
+    BF16_BYTES, F32_BYTES, ParallelLayout, ParameterCounts, Workload, amount_if, key_value_width,
     layer_matrix_parameters, layers_per_stage, query_width, total_parameters,
 };
-use super::kernels::GpuCostModel;
 use crate::{BUCKET_BYTES, PassPlan, PipelineLayout};
 
 /// Memory that a CPU rank uses apart from the model: code, tokenizer and connections.
@@ -23,6 +22,7 @@ const PROCESS_OVERHEAD_BYTES: f64 = 110.0 * 1024.0 * 1024.0;
 /// Measured as the difference between the trainer's peak memory and the other terms.
 const ALLOCATOR_OVERHEAD: f64 = 0.04;
 const CUBLAS_WORKSPACE_BYTES: f64 = 32.0 * 1024.0 * 1024.0;
+const MAX_ATTENTION_WORKSPACE_BYTES: f64 = 1024.0 * 1024.0 * 1024.0;
 /// The most values that an ordered reduce-scatter on GPUs handles at once.
 const SCATTER_PIECE_LEN: f64 = collective::nccl::DEFAULT_PIECE_LEN as f64;
 
@@ -47,7 +47,7 @@ pub struct MemoryEstimate {
     pub block: f64,
     /// Memory freed but not yet reused.
     pub freed: f64,
-    /// Fixed overhead of the process.
+    /// Fixed overhead of the process. On a GPU, the workspaces of NVIDIA's libraries.
     pub program: f64,
 }
 
@@ -193,8 +193,9 @@ fn stage_memory(
     let logits = if is_cpu {
         F32_BYTES * tokens.min(CPU_TARGETS_PER_CHUNK as f64) * classes
     } else {
-        let logit_copies =
-            1.0 + amount_if(GpuCostModel { workload, mesh, device }.is_padded(classes), 1.0);
+        // The tensor cores need a multiple of 8 columns, so other logits also exist padded.
+        let is_padded = workload.precision != Precision::F32 && classes % 8.0 != 0.0;
+        let logit_copies = 1.0 + amount_if(is_padded, 1.0);
         logit_copies
             * operand_bytes
             * tokens.min(gpu_targets_per_chunk(classes as usize) as f64)
@@ -222,6 +223,9 @@ fn stage_memory(
         * (shard_size(2) + (state_copies - 1.0) * shard_size(1) + backup_gradients - pending_sums)
         - activations;
 
+    // A CPU computes a block's gradient and then adds it. A GPU's matmuls add in place.
+    let block_gradients = if is_cpu { 2.0 * largest_block } else { largest_block };
+
     let memory = MemoryEstimate {
         weights: F32_BYTES * shard_size(1) * state_copies,
         tensors: F32_BYTES * (tied_parameters + repacked_parameters)
@@ -236,8 +240,7 @@ fn stage_memory(
             F32_BYTES * owned_parameters / data * (1 + workload.moments) as f64,
         ),
         activations,
-        block: F32_BYTES
-            * (2.0 * largest_block + transfer_buffers + scatter_scratch + round_gradients)
+        block: F32_BYTES * (block_gradients + transfer_buffers + scatter_scratch + round_gradients)
             + padding_bytes
             + amount_if(is_last, logits)
             + tokens * layer_activation_bytes,
@@ -246,9 +249,23 @@ fn stage_memory(
     let freed = amount_if(is_cpu, ALLOCATOR_OVERHEAD * memory.total());
     MemoryEstimate {
         freed,
-        program: if is_cpu { PROCESS_OVERHEAD_BYTES } else { CUBLAS_WORKSPACE_BYTES },
+        program: if is_cpu {
+            PROCESS_OVERHEAD_BYTES
+        } else {
+            library_workspace_bytes(workload, mesh)
+        },
         ..memory
     }
+}
+
+/// Returns the GPU memory that cuBLAS and cuDNN work in. cuDNN's deterministic attention keeps one
+/// value per score, and gets fewer heads at a time if these would exceed the limit.
+fn library_workspace_bytes(workload: &Workload, mesh: &ParallelLayout) -> f64 {
+    let sizes = &workload.sizes;
+    let heads = sizes.heads as f64 / mesh.attention_ranks(sizes);
+    let scores = heads * workload.microbatch_tokens() * sizes.sequence_length as f64;
+    let attention_bytes = (BF16_BYTES * scores).min(MAX_ATTENTION_WORKSPACE_BYTES);
+    CUBLAS_WORKSPACE_BYTES + amount_if(workload.precision == Precision::Bf16, attention_bytes)
 }
 
 /// Returns the bytes per token that a layer saves for its backward pass, given `operand_bytes` per

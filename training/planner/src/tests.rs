@@ -1,4 +1,4 @@
-//! Compares the planner's estimates with CPU measurements and with the pipeline simulator.
+//! Compares the planner's estimates with measurements and with the pipeline simulator.
 
 use std::num::NonZeroU32;
 
@@ -10,8 +10,9 @@ use api::units::ByteSize;
 
 use super::device::{ClusterTopology, DeviceProfile};
 use super::formulas::{ParallelLayout, Workload, total_parameters};
+use super::kernels::{GpuCostModel, KernelCost};
 use super::memory::{estimate_memory, max_microbatches_in_flight};
-use super::search::{ParallelPlan, RankedPlans};
+use super::search::{ParallelPlan, RankedPlans, to_gib};
 use super::time::step_time;
 use crate::{PassDurations, PipelineLayout, replan_with_tensor, resolve_auto_plan, simulate};
 
@@ -129,6 +130,102 @@ fn cluster(hosts: usize, ranks_per_host: usize, device_name: &str) -> ClusterTop
         hosts,
         ranks_per_host,
         device: DeviceProfile::from_name(device_name).expect("known"),
+    }
+}
+
+const GPT_2: TransformerSizes = TransformerSizes {
+    layers: 12,
+    width: 768,
+    heads: 12,
+    key_value_heads: 12,
+    head_size: 64,
+    mlp_width: 3072,
+    has_gated_mlp: false,
+    vocabulary: 50_257,
+    has_tied_embeddings: true,
+    sequence_length: 1024,
+    ..LLAMA_3_8B
+};
+
+const LLAMA_3_1B: TransformerSizes = TransformerSizes {
+    layers: 16,
+    width: 2048,
+    head_size: 64,
+    mlp_width: 8192,
+    has_tied_embeddings: true,
+    sequence_length: 4096,
+    ..LLAMA_3_8B
+};
+
+const EIGHT_LAYERS_OF_8B: TransformerSizes = TransformerSizes { layers: 8, ..LLAMA_3_8B };
+
+#[track_caller]
+fn assert_within_10_percent(estimate: f64, expected: f64) {
+    assert!((estimate / expected - 1.0).abs() < 0.1, "{estimate}, expected {expected}");
+}
+
+/// Returns the profile that a worker's H200 gets.
+fn h200() -> DeviceProfile {
+    DeviceProfile::for_gpu(&gpu_host(1, "NVIDIA H200", 139).gpus[0])
+}
+
+/// The expected values are cuDNN's deterministic times in docs/reference/gpu-speed.md.
+#[test]
+fn attention_estimate_matches_an_h200() {
+    for (sizes, microbatch_size, measured_ms) in [
+        (GPT_2, 64, 1.41),
+        (LLAMA_3_1B, 4, 2.96),
+        (LLAMA_3_8B, 2, 8.2),
+        (TransformerSizes { sequence_length: 32_768, ..LLAMA_3_8B }, 1, 62.0),
+    ] {
+        let workload = Workload { sizes, microbatch_size, ..BASE_WORKLOAD };
+        let model = GpuCostModel { workload: &workload, mesh: &SINGLE_RANK, device: &h200() };
+
+        let layer = model.layer_cost();
+        let attention_flops = (layer.forward + layer.backward).attention_flops;
+        let seconds = model.seconds(KernelCost { attention_flops, ..KernelCost::default() });
+        assert_within_10_percent(1e3 * seconds, measured_ms);
+    }
+}
+
+#[test]
+fn step_estimate_matches_an_h200() {
+    let cluster = ClusterTopology { hosts: 1, ranks_per_host: 1, device: h200() };
+    for (sizes, lanes, microbatches_per_lane, microbatch_size, expected_ms) in [
+        (GPT_2, 2, 1, 32, 106.0),
+        (LLAMA_3_1B, 1, 2, 2, 238.0),
+        (EIGHT_LAYERS_OF_8B, 1, 1, 1, 215.0),
+    ] {
+        let workload =
+            Workload { sizes, lanes, microbatches_per_lane, microbatch_size, ..BASE_WORKLOAD };
+        let seconds = step_time(&workload, &SINGLE_RANK, &cluster).total();
+        assert_within_10_percent(1e3 * seconds, expected_ms);
+    }
+}
+
+/// The expected values are from `nvidia-smi`, with the whole batch in one microbatch.
+#[test]
+fn memory_estimate_matches_an_h200() {
+    for (sizes, microbatch_size, measured_gib) in
+        [(GPT_2, 64, 27.0), (LLAMA_3_1B, 4, 42.0), (EIGHT_LAYERS_OF_8B, 1, 53.0)]
+    {
+        let workload = Workload { sizes, microbatch_size, ..BASE_WORKLOAD };
+        let bytes = estimate_memory(&workload, &SINGLE_RANK, &h200()).total();
+        assert_within_10_percent(to_gib(bytes), measured_gib);
+    }
+}
+
+#[test]
+fn small_passes_wait_for_the_host_on_every_gpu() {
+    let step_seconds = |device, sequence_length| {
+        let sizes = TransformerSizes { vocabulary: 256, sequence_length, ..GPT_2 };
+        let workload = Workload { sizes, ..BASE_WORKLOAD };
+        step_time(&workload, &SINGLE_RANK, &cluster(1, 1, device)).compute
+    };
+
+    for device in ["a100", "a100-40gb", "h100", "h200"] {
+        assert_eq!(step_seconds(device, 16), step_seconds(device, 64), "{device}");
+        assert!(step_seconds(device, 8192) > step_seconds(device, 64), "{device}");
     }
 }
 
@@ -323,47 +420,26 @@ fn llama_8b_job(overrides: &str) -> JobSpec {
     ))
 }
 
-/// The expected values are from `cluster plan` of the last release with the flat protocol.
-#[test]
-fn flat_estimates_on_gpus_are_those_of_earlier_releases() {
-    for (hosts, settings, tensor, seconds) in [
-        (1, "batch.global=16", 2, 1.317_559),
-        (1, "batch.global=24 batch.lanes=24", 1, 1.833_219),
-        (1, "batch.global=64 parallel.determinism=relaxed", 2, 5.053_627),
-        (2, "batch.global=8", 2, 0.377_192),
-        (2, "batch.global=32 batch.lanes=16", 2, 1.397_973),
-        (4, "batch.global=32 batch.lanes=32", 1, 0.781_595),
-    ] {
-        let workload = Workload::from_spec(&llama_8b_job(settings)).expect("a transformer");
-        let plans = RankedPlans::search_among(
-            &workload.with_flat_protocol(),
-            &cluster(hosts, 8, "h100"),
-            |mesh| mesh.shard_group.is_none(),
-        );
-
-        let plan = plans.recommended().expect("it fits");
-        assert_eq!(plan.mesh.tensor, tensor, "{settings}");
-        assert!((plan.seconds() - seconds).abs() < 1e-6, "{settings}: {plan:?}");
-    }
-}
-
 #[test]
 fn auto_plan_keeps_its_tensor_size_on_other_gpus() {
     let plan_on = |hosts: &[HostResources]| {
-        let mut spec = llama_8b_job("resources.ranks=8 batch.global=16");
+        // With only four lanes, eight ranks must split the model.
+        let mut spec = llama_8b_job("resources.ranks=8 batch.global=4 batch.lanes=4");
         let note = resolve_auto_plan(&mut spec, hosts).expect("it fits").expect("a note");
         assert_eq!(spec.parallel.tensor.get(), 2, "{note}");
         (spec.parallel.zero, note)
     };
 
     plan_on(&[]);
-    plan_on(&vec![gpu_host(1, "NVIDIA H100", 80); 8]);
+
+    let (_, note) = plan_on(&vec![gpu_host(1, "NVIDIA H100", 80); 8]);
+    assert!(note.contains("With tensor = 1 it would be about"), "{note}");
 
     let (zero, note) = plan_on(&[gpu_host(8, "NVIDIA H100", 80)]);
     assert!(zero > 0 && !note.contains("faster"), "{note}");
 
-    let (zero, note) = plan_on(&[gpu_host(8, "NVIDIA H200", 131)]);
-    assert!(zero == 0 && note.contains("tensor = 1 it would be about 11 % faster"), "{note}");
+    let (zero, note) = plan_on(&[gpu_host(8, "NVIDIA H200", 139)]);
+    assert!(zero == 0 && !note.contains("faster"), "{note}");
 }
 
 #[test]

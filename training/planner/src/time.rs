@@ -172,34 +172,29 @@ impl StepComponents {
         let cost_model = GpuCostModel { workload, mesh, device: &cluster.device };
         let layer = cost_model.layer_cost();
         let ExchangeTimes { tensor_all_reduce, gradient_sync, weight_sync } =
-            match workload.protocol {
-                Protocol::Hierarchical | Protocol::DeepPipeline => {
-                    ExchangeTimes::hierarchical(workload, mesh, cluster)
-                }
-                Protocol::Flat => ExchangeTimes::flat(workload, mesh, cluster),
-            };
+            ExchangeTimes::estimate(workload, mesh, cluster);
 
         let tensor_sync =
             tensor_all_reduce + amount_if(mesh.attention_ranks(sizes) > 1.0, tensor_all_reduce);
-        let forward = layer.forward.seconds() + tensor_sync;
-        let backward = (layer.backward + layer.weight_gradients).seconds() + tensor_sync;
+        let forward = cost_model.seconds(layer.forward) + tensor_sync;
+        let backward = cost_model.seconds(layer.backward) + tensor_sync;
 
         Self {
             forward,
             backward: backward + mesh.recomputed_fraction() * forward,
-            weight_gradients: layer.weight_gradients.seconds(),
-            embedding_and_head: cost_model.embedding_and_head_cost().seconds()
+            weight_gradients: cost_model.seconds(layer.weight_gradients),
+            embedding_and_head: cost_model.seconds(cost_model.embedding_and_head_cost())
                 + tensor_all_reduce
                 + amount_if(mesh.pipeline == 1, tensor_all_reduce),
             stage_transfer: stage_transfer_time(F32_BYTES, workload, mesh, cluster)
                 + NCCL_LATENCY_SECONDS,
-            gradient_accumulation: cost_model.gradient_accumulation_cost().seconds(),
+            gradient_accumulation: cost_model.seconds(cost_model.gradient_accumulation_cost()),
             gradient_sync,
             weight_sync,
             // All collectives share one stream, so the next tensor-parallel all-reduce waits for
             // the data-parallel ones.
             overlap: if mesh.tensor > 1 { 0.5 } else { 1.0 },
-            update: cost_model.optimizer_cost().seconds(),
+            update: cost_model.seconds(cost_model.optimizer_cost()),
         }
     }
 
