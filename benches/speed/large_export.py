@@ -12,10 +12,9 @@ But it reads faster, and a misplaced zero goes unnoticed.
 """
 
 import argparse
+import dataclasses
 import hashlib
 import json
-import math
-import random
 import shutil
 import subprocess
 import sys
@@ -26,116 +25,32 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from harness.cluster import Cluster
 from harness.memory_cap import MemoryCap, Usage
+from harness.random_llama import (
+    BF16_BYTES,
+    CHUNK_BYTES,
+    INDEX_FILE,
+    LLAMA_8B,
+    SPARSITY,
+    count_parameters,
+    write_llama,
+)
 
 CAP_BYTES = 4 << 30
 MAX_MEMORY_GROWTH = 1.2
-WIDTH = 4096
-MLP_WIDTH = 14336
-HEADS = 32
-KV_HEADS = 8
-VOCABULARY = 128256
-BF16_BYTES = 2
-CHUNK_BYTES = 1 << 20
-PAGE_BYTES = 4096
-# On average, one in this many pages of a sparse shard has values.
-SPARSITY = 64
-INDEX_FILE = "model.safetensors.index.json"
-
-Shapes = dict[str, list[int]]
-
-
-def layer_shapes(layer: int) -> Shapes:
-    kv_width = WIDTH // HEADS * KV_HEADS
-    modules = {
-        "input_layernorm": [WIDTH],
-        "self_attn.q_proj": [WIDTH, WIDTH],
-        "self_attn.k_proj": [kv_width, WIDTH],
-        "self_attn.v_proj": [kv_width, WIDTH],
-        "self_attn.o_proj": [WIDTH, WIDTH],
-        "post_attention_layernorm": [WIDTH],
-        "mlp.gate_proj": [MLP_WIDTH, WIDTH],
-        "mlp.up_proj": [MLP_WIDTH, WIDTH],
-        "mlp.down_proj": [WIDTH, MLP_WIDTH],
-    }
-    return {f"model.layers.{layer}.{name}.weight": shape for name, shape in modules.items()}
-
-
-def write_shard(path: Path, shapes: Shapes, sparse: bool) -> None:
-    """Writes random weights quickly, as windows at random offsets into a pool of values."""
-    header: dict[str, object] = {"__metadata__": {"format": "pt"}}
-    data_bytes = 0
-    for name, shape in shapes.items():
-        start = data_bytes
-        data_bytes += math.prod(shape) * BF16_BYTES
-        header[name] = {"dtype": "BF16", "shape": shape, "data_offsets": [start, data_bytes]}
-    encoded_header = json.dumps(header).encode()
-    encoded_header += b" " * (-len(encoded_header) % 8)
-
-    # The high byte keeps its sign, and gets an exponent for magnitudes around 0.02.
-    generator = random.Random(path.name)
-    pool = bytearray(generator.randbytes(2 * CHUNK_BYTES))
-    pool[1::2] = pool[1::2].translate(bytes(byte & 0x80 | 0x3C for byte in range(256)))
-
-    with path.open("wb") as file:
-        file.write(len(encoded_header).to_bytes(8, "little") + encoded_header)
-        file_bytes = file.tell() + data_bytes
-        while file.tell() < file_bytes:
-            start = generator.randrange(0, CHUNK_BYTES, BF16_BYTES)
-            length = PAGE_BYTES - file.tell() % PAGE_BYTES if sparse else CHUNK_BYTES
-            file.write(pool[start : start + length])
-            if sparse:
-                # Holes of random length spread the values over all columns.
-                file.seek(file.tell() + PAGE_BYTES * generator.randrange(2 * SPARSITY - 1))
-        file.truncate(file_bytes)
-
-
-def build_tokenizer() -> dict[str, object]:
-    """Returns a byte-level tokenizer with all token IDs, since an export drops unused ones."""
-    byte_characters = [*range(33, 127), *range(161, 173), *range(174, 324)]
-    tokens = [chr(code) for code in byte_characters]
-    tokens += [f"token{number}" for number in range(len(tokens), VOCABULARY)]
-    vocabulary = {token: number for number, token in enumerate(tokens)}
-
-    byte_level = {"type": "ByteLevel", "add_prefix_space": False, "trim_offsets": True}
-    model = {"type": "BPE", "vocab": vocabulary, "merges": []}
-    return {"version": "1.0", "pre_tokenizer": byte_level, "decoder": byte_level, "model": model}
 
 
 def generate_llama(folder: Path, layers: int, sparse: bool) -> int:
     """Writes a Hugging Face folder, and returns the number of parameters."""
-    shards = [{"model.embed_tokens.weight": [VOCABULARY, WIDTH]}]
-    shards += [layer_shapes(layer) for layer in range(layers)]
-    shards += [{"model.norm.weight": [WIDTH], "lm_head.weight": [VOCABULARY, WIDTH]}]
-    parameters = sum(math.prod(shape) for shapes in shards for shape in shapes.values())
+    model = dataclasses.replace(LLAMA_8B, layers=layers)
+    parameters = count_parameters(model)
 
     # The source, the converted file and its copy in the store exist at the same time.
-    folder.mkdir()
     copies = 2 + 1 / SPARSITY if sparse else 3
     needed_bytes = copies * parameters * BF16_BYTES
-    if needed_bytes > shutil.disk_usage(folder).free:
+    if needed_bytes > shutil.disk_usage(folder.parent).free:
         sys.exit(f"{layers} layers need {needed_bytes / 1e9:.1f} GB in TMPDIR: use fewer layers")
 
-    weight_map: dict[str, str] = {}
-    for number, shapes in enumerate(shards, start=1):
-        name = f"model-{number:05}-of-{len(shards):05}.safetensors"
-        write_shard(folder / name, shapes, sparse)
-        weight_map |= dict.fromkeys(shapes, name)
-
-    config = {
-        "model_type": "llama",
-        "hidden_size": WIDTH,
-        "intermediate_size": MLP_WIDTH,
-        "num_attention_heads": HEADS,
-        "num_key_value_heads": KV_HEADS,
-        "num_hidden_layers": layers,
-        "max_position_embeddings": 8192,
-        "vocab_size": VOCABULARY,
-        "eos_token_id": VOCABULARY - 1,
-    }
-    index = {"metadata": {"total_size": parameters * BF16_BYTES}, "weight_map": weight_map}
-    (folder / INDEX_FILE).write_text(json.dumps(index))
-    (folder / "config.json").write_text(json.dumps(config))
-    (folder / "tokenizer.json").write_text(json.dumps(build_tokenizer()))
+    write_llama(folder, model, sparse)
     return parameters
 
 
