@@ -8,6 +8,7 @@ mod attention;
 mod autocast;
 mod check;
 mod counts;
+mod defaults;
 mod hosts;
 pub mod meshes;
 mod nccl;
@@ -15,6 +16,7 @@ mod nvrtc;
 mod serving;
 mod step;
 mod traffic;
+mod transfers;
 mod vllm;
 
 use std::path::{Path, PathBuf};
@@ -66,7 +68,7 @@ impl TinyModel {
             "name = 'tiny'\nalgorithm = '{algorithm}'\nseed = 5\n\
              [channels]\ntrain = {{ uri = 'file://{file}' }}\n\
              [hyperparameters]\n{sizes}\nlearning_rate = 0.01\nwarmup_steps = 0\nvalidation_fraction = 0.17\n\
-             [batch]\nglobal = 4\nlanes = 4\n[resources]\nranks = 1\n\
+             [batch]\nglobal = 4\nlanes = 4\n[resources]\ndevice = 'cpu'\nprecision = 'f32'\nranks = 1\n\
              [checkpoint]\nevery_steps = 0\n[stop]\nmax_steps = 3\n"
         );
 

@@ -56,7 +56,7 @@ impl TestEnvironment {
              channels.train.uri = 's3://{BUCKET}/text.txt.gz'
              hyperparameters = {{ layers = 2, width = 16, heads = 2, sequence_length = 8, learning_rate = 0.01, warmup_steps = 0, validation_fraction = 0.0005 }}
              batch = {{ global = 4, lanes = 4 }}
-             resources = {{ ranks = 4, device = '{device}' }}
+             resources = {{ ranks = 4, device = '{device}', precision = 'f32' }}
              parallel.pipeline = 2
              checkpoint.every_steps = 4
              stop.max_steps = {LAST_STEP}"

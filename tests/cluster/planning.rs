@@ -68,6 +68,7 @@ fn plan_counts_the_traffic_of_405b_on_1024_gpus() {
         "hyperparameters.heads=128",
         "hyperparameters.mlp_width=53248",
         "batch.global=1024",
+        "resources.precision=f32",
         "parallel.zero=3",
     ];
     let output = run_with_job(&new_scratch_dir(), &["plan", "--hosts", "128"], &overrides);

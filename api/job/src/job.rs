@@ -9,8 +9,10 @@ mod output;
 mod overrides;
 mod parallel;
 mod ranks;
+mod unset;
 
 use std::collections::BTreeMap;
+use std::fmt;
 use std::num::NonZeroU32;
 use std::path::Path;
 
@@ -24,6 +26,7 @@ pub use self::parallel::{
     Determinism, GradientPrecision, ParallelConfig, PipelineSchedule, PlanningMode, Recompute,
 };
 pub use self::ranks::{ElasticRange, RankCount};
+pub use self::unset::UnsetSettings;
 use crate::buckets::{self, ObjectSelection, OutputSpec};
 pub use crate::channel::{Channel, is_training_channel};
 use crate::document::{self, DocumentError};
@@ -111,6 +114,9 @@ pub struct JobSpec {
     /// job file.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub requested: Option<Box<SageMakerRequest>>,
+    /// The settings that Cohort may choose when the job is submitted.
+    #[serde(skip)]
+    pub unset: UnsetSettings,
 }
 
 /// The model that a job starts from.
@@ -138,6 +144,12 @@ pub enum DeviceKind {
     Cuda,
 }
 
+impl fmt::Display for DeviceKind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.serialize(f)
+    }
+}
+
 /// The precision to which matrix multiplication inputs are rounded.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -149,6 +161,12 @@ pub enum Precision {
     Tf32,
     /// bfloat16: the range of f32, with 8 significant bits. Sums and weights keep 32 bits.
     Bf16,
+}
+
+impl fmt::Display for Precision {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.serialize(f)
+    }
 }
 
 /// The hardware that a job runs on.
@@ -474,12 +492,13 @@ impl JobSpec {
         let mut spec: Self = document::parse(text, source_name)?;
         let mut table: toml::Table = document::parse(text, source_name)?;
         apply_overrides(&mut table, overrides)?;
-        let sets_lanes = table.get("batch").is_some_and(|batch| batch.get("lanes").is_some());
+        let unset = UnsetSettings::from_job_file(&table);
         if !overrides.is_empty() {
             spec = document::from_table(table, &format!("{source_name} with --set"))?;
         }
 
-        spec.batch.has_automatic_lanes = !sets_lanes;
+        spec.unset = unset;
+        spec.batch.has_automatic_lanes = unset.lanes;
         spec.choose_lanes();
 
         let reserved_keys = [
@@ -576,7 +595,8 @@ mod tests {
             "{mesh_error}"
         );
 
-        assert!(parse_error(MINIMAL_JOB, &["batch.global=20"]).contains("not a multiple"));
+        let batch_error = parse_error(MINIMAL_JOB, &["batch.global=20", "batch.lanes=8"]);
+        assert!(batch_error.contains("not a multiple"));
         assert!(parse_error(MINIMAL_JOB, &["batch.microbatch=3"]).contains("does not divide"));
         assert!(parse_error(MINIMAL_JOB, &["resources.rank=2"]).contains("did you mean `ranks`?"));
         assert!(

@@ -34,6 +34,15 @@ pub struct HostResources {
     pub endpoint_slots: u32,
 }
 
+/// The hardware that a new job can get, once other work has ended.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct JobCapacity {
+    /// The hosts, each with only as many GPUs as it can run ranks.
+    pub hosts: Vec<HostResources>,
+    /// The GPU quota of the job's project, if the project may not borrow more.
+    pub gpu_quota: Option<u32>,
+}
+
 /// One GPU of a host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Gpu {

@@ -22,6 +22,7 @@ pub fn from_host(
         refuse_ignored_protections: false,
         catalogue: Default::default(),
         algorithms: algorithms::algorithm_schemas().into(),
+        choose_gpu_settings: planner::choose_gpu_settings,
         convert_model: |algorithm, folder| {
             algorithms::import_learner_model(algorithm, folder)
                 .map(drop)

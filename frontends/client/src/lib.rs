@@ -4,6 +4,7 @@
 #![forbid(unsafe_code)]
 
 mod audit;
+mod capacity;
 mod client;
 mod coordinators;
 mod cost;

@@ -4,8 +4,8 @@
 use algorithms::{BASE_CHANNEL, ModelDescriptor};
 use api::config::StoreSection;
 use api::job::{Channel, JobError};
-use api::records::{ModelRecord, WorkerState};
-use api::resources::HostResources;
+use api::records::ModelRecord;
+use api::resources::JobCapacity;
 use api::schema::{AlgorithmSchema, Engine};
 use api::{JobSpec, ignored};
 use client::ClusterClient;
@@ -142,27 +142,23 @@ fn check_mixture_names(spec: &JobSpec, schema: &AlgorithmSchema) -> Result<()> {
     Ok(())
 }
 
-/// Returns the resources of the workers that take tasks, or soon will.
-pub async fn worker_resources(client: &ClusterClient) -> Result<Vec<HostResources>> {
-    let mut workers = client.workers().await?;
-    workers.retain(|worker| {
-        matches!(worker.state, WorkerState::Attached | WorkerState::Away | WorkerState::Checking)
-    });
-    Ok(workers.into_iter().map(|worker| worker.resources).collect())
+/// Returns whether [`plan_and_validate`] needs to know the cluster's hardware for this job.
+pub fn depends_on_capacity(spec: &JobSpec) -> bool {
+    planner::plan_depends_on_hosts(spec) || planner::has_unset_gpu_settings(spec)
 }
 
-/// Returns the hosts for [`plan_and_validate`]. Asks the cluster only if the plan depends on them.
-pub async fn hosts_for_plan(client: &ClusterClient, spec: &JobSpec) -> Result<Vec<HostResources>> {
-    if planner::plan_depends_on_hosts(spec) {
-        worker_resources(client).await
-    } else {
-        Ok(Vec::new())
+/// Returns the hardware for [`plan_and_validate`]. Asks the cluster only if the job depends on it.
+pub async fn capacity_for(client: &ClusterClient, spec: &JobSpec) -> Result<JobCapacity> {
+    match depends_on_capacity(spec) {
+        true => Ok(client.job_capacity().await?),
+        false => Ok(JobCapacity::default()),
     }
 }
 
-/// Plans a resolved job's parallelism for `hosts`, and validates the job. Returns notes for the
-/// user about the choices that were made. The job's origin gets the settings that have no effect.
-pub fn plan_and_validate(spec: &mut JobSpec, hosts: &[HostResources]) -> Result<Vec<String>> {
+/// Chooses a resolved job's device, batch split and parallelism for `capacity`, and validates the
+/// job. Returns notes for the user about the choices that were made. The job's origin gets the
+/// settings that have no effect.
+pub fn plan_and_validate(spec: &mut JobSpec, capacity: &JobCapacity) -> Result<Vec<String>> {
     let mut notes = Vec::new();
     let written_plan = spec.parallel.clone();
     let schema = library::schema_for_job(spec)?;
@@ -171,7 +167,8 @@ pub fn plan_and_validate(spec: &mut JobSpec, hosts: &[HostResources]) -> Result<
     if let Some(library) = library::for_job(spec) {
         library.build_command(spec).map_err(RequestError::usage)?;
     } else {
-        notes.extend(planner::resolve_auto_plan(spec, hosts)?);
+        notes.extend(planner::choose_gpu_settings(spec, capacity));
+        notes.extend(planner::resolve_auto_plan(spec, &capacity.hosts)?);
         notes.extend(spec.batch.chosen_lanes_note());
         let replaced = ignored::job::replaced_by_plan(&written_plan, &spec.parallel);
         spec.origin.ignored_settings.extend(replaced);

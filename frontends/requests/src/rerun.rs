@@ -8,6 +8,7 @@ use std::path::Path;
 
 use algorithms::BASE_CHANNEL;
 use api::config::StoreSection;
+use api::job::UnsetSettings;
 use api::provenance::{Origin, OriginalRun};
 use api::records::JobStatus;
 use api::schema::HyperparameterValue;
@@ -99,7 +100,9 @@ impl RerunRequest<'_> {
         let text = toml::to_string(&original_job);
         let text = text.map_err(|error| RequestError::internal("cannot change the job", error))?;
         let title = format!("job {}", self.original.id);
-        let job = JobSpec::parse(&text, &title, Path::new("."), self.overrides)?;
+        let mut job = JobSpec::parse(&text, &title, Path::new("."), self.overrides)?;
+        // What the stored job omits is what it ran with, and not open to choice.
+        job.unset = UnsetSettings::default();
 
         // Do not look up an unchanged model again: a relative path would now resolve against a
         // different folder.

@@ -21,13 +21,14 @@ const DEFAULT_TRIALS: u32 = 20;
 pub const DEFAULT_OBJECTIVE: &str = "validation:loss";
 
 /// Validates the objective and ranges of definition `index` against `job`, and sets the
-/// definition's trial template. `workload` is the spec that the cluster runs for `job`.
+/// definition's trial template. `workload` is the spec that the cluster runs for `job`. Returns a
+/// note for the user if the ranges change what was chosen for the job.
 pub fn set_trial_template(
     spec: &mut TuningSpec,
     index: usize,
     job: &JobSpec,
     mut workload: WorkloadSpec,
-) -> Result<()> {
+) -> Result<Option<String>> {
     let definition = &spec.definitions[index];
     let schema = library::schema_for_job(job)?;
     check_objective(spec, definition, job, &schema).map_err(RequestError::usage)?;
@@ -43,10 +44,15 @@ pub fn set_trial_template(
         origin.ignored_settings = searched_job.origin.ignored_settings;
     }
 
+    let note = match &mut workload {
+        WorkloadSpec::Job(job) => planner::allow_varied_keys(job, &searched),
+        _ => None,
+    };
+
     let template =
         insert_placeholders(workload, &job.algorithm, &definition.space, &definition.objective)?;
     spec.definitions[index].template = TrialTemplate::Workload(Box::new(template));
-    Ok(())
+    Ok(note)
 }
 
 /// Returns the settings that have no effect on any trial of a definition.

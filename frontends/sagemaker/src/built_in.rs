@@ -6,7 +6,7 @@ mod values;
 
 use std::num::NonZeroU32;
 
-use api::job::{Channel, DEFAULT_LANES, RankCount};
+use api::job::{Channel, DEFAULT_LANES, DeviceKind, RankCount, UnsetSettings};
 use api::schema::{AlgorithmSchema, Engine};
 use api::spec::SageMakerRequest;
 use api::{JobSpec, Name};
@@ -93,28 +93,6 @@ pub(crate) async fn build_job(
         ));
     }
 
-    let mut instance = instances::from_request(api, &request["ResourceConfig"]);
-    if let Some(instance) = &mut instance {
-        spec.resources.threads_per_rank = instance.size.cpus;
-        let gpus = std::mem::take(&mut instance.size.gpus);
-        let accelerator = instance.size.accelerator.take();
-        if gpus > 0 || accelerator.is_some() {
-            let algorithm = &schema.name;
-            let instance_type = &instance.name;
-            notes.push(format!(
-                "{algorithm} runs on the CPU: the accelerators of {instance_type} are not used"
-            ));
-        }
-    }
-
-    let note = notes.into_iter().reduce(|combined, next_note| format!("{combined}; {next_note}"));
-    let sagemaker_request = SageMakerRequest {
-        selections: sources.selections,
-        instance,
-        note,
-        ..SageMakerRequest::default()
-    };
-    spec.requested = Some(Box::new(sagemaker_request.with_request(request.clone())));
     spec.tags = parse_tags(request);
     spec.rules = rules::from_request(request);
 
@@ -130,6 +108,40 @@ pub(crate) async fn build_job(
     }
 
     spec.resolve(schema).and_then(|()| spec.validate()).map_err(validation_error)?;
+
+    let mut instance = instances::from_request(api, &request["ResourceConfig"]);
+    // An instance type without GPUs is an explicit choice of the CPU.
+    if schema.engine == Engine::Network && instance.as_ref().is_none_or(|it| it.size.gpus > 0) {
+        spec.unset = UnsetSettings::ALL;
+        let capacity = api.client.job_capacity().await?;
+        notes.extend((api.options.choose_gpu_settings)(&mut spec, &capacity));
+    }
+    if let Some(instance) = &mut instance {
+        spec.resources.threads_per_rank = instance.size.cpus;
+        let gpus = std::mem::take(&mut instance.size.gpus);
+        let accelerator = instance.size.accelerator.take();
+        let algorithm = &schema.name;
+        let instance_type = &instance.name;
+        if spec.resources.device == DeviceKind::Cuda {
+            notes.extend((gpus > 1).then(|| {
+                format!("{algorithm} uses one of the {gpus} GPUs of each {instance_type}")
+            }));
+        } else if gpus > 0 || accelerator.is_some() {
+            notes.push(format!(
+                "{algorithm} runs on the CPU: the accelerators of {instance_type} are not used"
+            ));
+        }
+    }
+
+    let note = notes.into_iter().reduce(|combined, next_note| format!("{combined}; {next_note}"));
+    let sagemaker_request = SageMakerRequest {
+        selections: sources.selections,
+        instance,
+        note,
+        ..SageMakerRequest::default()
+    };
+    spec.requested = Some(Box::new(sagemaker_request.with_request(request.clone())));
+
     api::ignored::job::refresh(&mut spec, schema, &[]);
     Ok(spec)
 }

@@ -5,11 +5,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::Address;
 use api::config::{EncryptionSection, StoreSection, TlsSection};
-use api::resources::InstanceSize;
+use api::resources::{InstanceSize, JobCapacity};
 use api::schema::AlgorithmSchema;
 pub(crate) use api::spec::image::AWS_ACCOUNT_ID;
+use api::{Address, JobSpec};
 use client::ClusterClient;
 use coordinator_core::kinds::child::RequestSender;
 use coordinator_core::permissions::AccessRequest;
@@ -52,6 +52,8 @@ pub struct ApiOptions {
     pub catalogue: Catalogue,
     /// The built-in algorithms.
     pub algorithms: Arc<[AlgorithmSchema]>,
+    /// Chooses a job's unset settings for the cluster's GPUs, and returns a note for the user.
+    pub choose_gpu_settings: fn(&mut JobSpec, &JobCapacity) -> Option<String>,
     /// Converts a third-party model in a folder to the named algorithm's format, if the algorithm
     /// can read it. The new files are added to the folder. Blocking.
     pub convert_model: fn(&str, &Path) -> Result<(), String>,

@@ -56,6 +56,7 @@ impl TestCluster {
             refuse_ignored_protections: false,
             catalogue: Default::default(),
             algorithms: [].into(),
+            choose_gpu_settings: |_, _| None,
             convert_model: |_, _| Ok(()),
             convert_language_model: |_| Box::pin(async { Ok(()) }),
         };

@@ -5,8 +5,10 @@ mod capacity;
 mod device;
 mod exchanges;
 mod formulas;
+mod gpu_defaults;
 mod kernels;
 mod memory;
+mod model_flops;
 mod optimizer;
 mod passes;
 mod rounds;
@@ -25,7 +27,11 @@ pub use capacity::{CapacityWarning, FreeSpace, GpuHost, ModelFootprint, WarningK
 pub use device::{ClusterTopology, DeviceError, DeviceProfile};
 pub use formulas::{ParallelLayout, Workload, total_parameters};
 pub use kernels::KernelCost;
+pub use gpu_defaults::{
+    allow_varied_keys, choose_gpu_settings, choose_gpu_settings_for, has_unset_gpu_settings,
+};
 pub use memory::MemoryEstimate;
+pub use model_flops::model_flops_per_token;
 pub use optimizer::UpdateRule;
 pub use passes::{PassMemory, PassPlan, PassSizes};
 pub use rounds::{LaneRounds, ShardedStep};

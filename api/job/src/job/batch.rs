@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{JobSpec, PlanningMode, non_zero};
 
-/// Default of `batch.lanes`. Lanes are the equal parts into which each batch is split.
+/// Default of `batch.lanes` on CPUs. Lanes are the equal parts into which each batch is split.
 pub const DEFAULT_LANES: u32 = 8;
 /// Largest `batch.lanes`.
 pub const MAX_LANES: u32 = 1024;
@@ -24,8 +24,8 @@ pub struct BatchConfig {
     /// Samples that are computed at once. Defaults to global / lanes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub microbatch: Option<NonZeroU32>,
-    /// Whether the job file leaves `lanes` to Cohort. This is not stored, so a submitted job keeps
-    /// its lanes when it is resumed or rerun.
+    /// Whether [`JobSpec::choose_lanes`] may still change `lanes`. This is not stored, so a
+    /// submitted job keeps its lanes when it is resumed or rerun.
     #[serde(skip)]
     pub has_automatic_lanes: bool,
 }
@@ -75,21 +75,25 @@ impl BatchConfig {
         }
     }
 
-    /// Returns a note for the user if Cohort chose more lanes than the default.
+    /// Returns a note for the user if Cohort chose other lanes than the default.
     pub fn chosen_lanes_note(&self) -> Option<String> {
         let Self { global, lanes, .. } = self;
         let microbatch = self.microbatch_size();
-        (self.has_automatic_lanes && lanes.get() > DEFAULT_LANES).then(|| {
+        let problem = match lanes.get() > DEFAULT_LANES {
+            true => "are too few for these ranks",
+            false => "do not split this batch evenly",
+        };
+        (self.has_automatic_lanes && lanes.get() != DEFAULT_LANES).then(|| {
             format!(
                 "chose batch.lanes = {lanes} (batch.global = {global}, in microbatches of \
-                 {microbatch}), because {DEFAULT_LANES} lanes are too few for these ranks. The \
+                 {microbatch}), because {DEFAULT_LANES} lanes {problem}. The \
                  result depends on the lanes: set them to get the same bits on any number of ranks"
             )
         })
     }
 
     /// Returns whether each of `lanes` lanes gets the same number of whole microbatches.
-    fn splits_into(&self, lanes: u32) -> bool {
+    pub fn splits_into(&self, lanes: u32) -> bool {
         let global = self.global.get();
         let microbatch = self.microbatch.map_or(1, NonZeroU32::get);
         global.is_multiple_of(lanes) && (global / lanes).is_multiple_of(microbatch)
@@ -97,8 +101,17 @@ impl BatchConfig {
 }
 
 impl JobSpec {
-    /// Chooses more lanes if the job sets none and the default is too few for its ranks.
+    /// Chooses the lanes of a job that sets none, if the default does not divide its batch or is
+    /// too few for its ranks.
     pub fn choose_lanes(&mut self) {
+        let batch = &mut self.batch;
+        if batch.has_automatic_lanes
+            && !batch.splits_into(batch.lanes.get())
+            && let Some(lanes) = (1..DEFAULT_LANES).rfind(|lanes| batch.splits_into(*lanes))
+        {
+            batch.lanes = non_zero(lanes);
+        }
+
         let ranks = self.resources.ranks.max();
         let data_ranks = match self.parallel.plan {
             PlanningMode::Manual => ranks / self.parallel.model_parallel_size(),
@@ -125,12 +138,15 @@ mod tests {
     }
 
     #[test]
-    fn lanes_change_only_if_the_default_is_too_few() {
+    fn lanes_change_only_if_the_default_does_not_work() {
         for (overrides, lanes) in [
             ("resources.ranks=8", 8),
             ("resources.ranks=16 parallel.tensor=2", 8),
             ("resources.ranks={min=2,max=17} parallel.pipeline=2", 8),
             ("resources.ranks=16 parallel.plan=auto", 8),
+            ("batch.global=4", 4),
+            ("batch.global=20", 5),
+            ("batch.microbatch=32", 2),
             ("resources.ranks=9", 64),
             ("resources.ranks={min=1,max=16}", 64),
             ("resources.ranks=16 batch.microbatch=2", 32),
@@ -140,7 +156,7 @@ mod tests {
         ] {
             let batch = parse(JOB, overrides).expect(overrides).batch;
             assert_eq!(batch.lanes.get(), lanes, "{overrides}");
-            assert_eq!(batch.chosen_lanes_note().is_some(), lanes > 8, "{overrides}");
+            assert_eq!(batch.chosen_lanes_note().is_some(), lanes != 8, "{overrides}");
         }
     }
 

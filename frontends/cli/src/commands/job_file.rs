@@ -5,8 +5,11 @@ use std::path::Path;
 
 use api::JobSpec;
 use api::ignored::IgnoredSetting;
+use api::job::UnsetSettings;
+use api::resources::JobCapacity;
 use requests::job;
 
+use super::check::requirements;
 use super::{data, models, plan};
 use crate::args::{GlobalArgs, JobFileArgs};
 use crate::error::{CliError, Result};
@@ -15,7 +18,8 @@ use crate::output;
 /// Data up to this size is checked before a job is submitted, which takes well under a second.
 pub(super) const MAX_CHECKED_BYTES: u64 = 64 << 20;
 
-/// Reads and checks a job file. Also checks the data if it is small.
+/// Reads and checks a job file without choosing settings for GPUs, for commands that measure a job
+/// or vary its ranks themselves. Also checks the data if it is small.
 pub async fn load_job(global: &GlobalArgs, file: &JobFileArgs) -> Result<JobSpec> {
     let spec = read_job(global, file).await?;
     data::check_local_data(&spec, Some(MAX_CHECKED_BYTES))?;
@@ -24,6 +28,18 @@ pub async fn load_job(global: &GlobalArgs, file: &JobFileArgs) -> Result<JobSpec
 
 /// Like [`load_job`], but does not read the data.
 pub async fn read_job(global: &GlobalArgs, file: &JobFileArgs) -> Result<JobSpec> {
+    reject_other_files(file)?;
+    let spec = JobSpec { unset: UnsetSettings::default(), ..resolve_job(global, file).await? };
+    finalize_job_file(global, file, spec).await
+}
+
+/// Reads and checks a job file, and chooses its unset settings for the cluster's hardware.
+pub async fn read_job_to_submit(global: &GlobalArgs, file: &JobFileArgs) -> Result<JobSpec> {
+    reject_other_files(file)?;
+    finalize_job_file(global, file, resolve_job(global, file).await?).await
+}
+
+fn reject_other_files(file: &JobFileArgs) -> Result<()> {
     let interpreter = match file.path.extension().and_then(OsStr::to_str) {
         Some("py") => Some("python3"),
         Some("sh") => Some("bash"),
@@ -44,8 +60,15 @@ pub async fn read_job(global: &GlobalArgs, file: &JobFileArgs) -> Result<JobSpec
             CliError::usage(format!("`{path}` is a folder, not a job file")).with_hint(hint)
         );
     }
+    Ok(())
+}
 
-    let mut spec = finalize_job(global, resolve_job(global, file).await?).await?;
+async fn finalize_job_file(
+    global: &GlobalArgs,
+    file: &JobFileArgs,
+    spec: JobSpec,
+) -> Result<JobSpec> {
+    let mut spec = finalize_job(global, spec).await?;
     crate::retired::warn_about_ignored(&spec.origin.ignored_settings);
     spec.origin.git = store::git_state(&Path::new(".").join(folder_of(file))).await;
     Ok(spec)
@@ -55,15 +78,39 @@ fn folder_of(file: &JobFileArgs) -> &Path {
     file.path.parent().unwrap_or(Path::new(""))
 }
 
-/// Decides how the job is split across its ranks, and checks that its local data exists.
-pub(super) async fn finalize_job(global: &GlobalArgs, mut spec: JobSpec) -> Result<JobSpec> {
-    let hosts = match planner::plan_depends_on_hosts(&spec) {
-        true => Box::pin(plan::hosts::find_resources(global)).await,
-        false => Vec::new(),
-    };
-    for note in job::plan_and_validate(&mut spec, &hosts)? {
+/// Prints notes about the settings that were chosen for a job.
+pub(super) fn print_notes(notes: impl IntoIterator<Item = String>) {
+    for note in notes {
         eprintln!("note: {}", output::sanitize(&note));
     }
+}
+
+/// Chooses the job's device and how it is split across its ranks, and prints the choices.
+async fn plan_job(global: &GlobalArgs, spec: JobSpec) -> Result<JobSpec> {
+    let capacity = match job::depends_on_capacity(&spec) {
+        true => plan::hosts::find_capacity(global).await?,
+        false => JobCapacity::default(),
+    };
+    let mut planned = spec.clone();
+    let mut notes = job::plan_and_validate(&mut planned, &capacity)?;
+
+    // A host may have a GPU, but not NVIDIA's libraries.
+    if global.is_local
+        && spec.unset.device
+        && let Some(problem) = requirements::find_gpu_problem(&planned).await
+    {
+        planned = spec;
+        notes = job::plan_and_validate(&mut planned, &JobCapacity::default())?;
+        notes.push(format!("the job runs on the CPU: {problem}"));
+    }
+
+    print_notes(notes);
+    Ok(planned)
+}
+
+/// Plans the job for the cluster's hardware, and checks that its local data exists.
+pub(super) async fn finalize_job(global: &GlobalArgs, spec: JobSpec) -> Result<JobSpec> {
+    let spec = Box::pin(plan_job(global, spec)).await?;
 
     for (name, channel) in &spec.channels {
         let Some(path) = channel.uri.strip_prefix("file://").map(Path::new) else { continue };

@@ -137,6 +137,9 @@ pub async fn show(global: &GlobalArgs, name: &str) -> Result<()> {
         ("restarts", format_restarts(status)),
         ("submitted", output::format_ago(status.submitted_ms)),
     ];
+    if let WorkloadSpec::Job(spec) = &job.spec {
+        fields.extend(numeric_settings(spec));
+    }
     let optional_fields =
         [("user", job.owner.clone()), ("tags", super::tag::format_tags(&job.tags))];
     fields.extend(optional_fields.into_iter().filter(|(_, text)| !text.is_empty()));
@@ -158,6 +161,7 @@ pub async fn show(global: &GlobalArgs, name: &str) -> Result<()> {
             .collect();
         fields.push(("ranks", placements.join(", ")));
     }
+    fields.extend(status.gpu.as_ref().map(|gpu| ("gpu", gpu.to_string())));
     if let Some(checkpoint) = &status.checkpoint {
         let size = output::format_bytes(checkpoint.bytes);
         fields.push(("checkpoint", format!("step {} ({size})", checkpoint.step.0)));
@@ -240,6 +244,23 @@ pub async fn show(global: &GlobalArgs, name: &str) -> Result<()> {
     cost::print_cost(status);
     show_history(&status.history);
     Ok(())
+}
+
+/// Returns the settings of a neural network's job on which the result's bits depend.
+fn numeric_settings(spec: &api::JobSpec) -> Vec<(&'static str, String)> {
+    let schema = requests::library::schema_for_job(spec);
+    if !schema.is_ok_and(|schema| schema.engine == api::schema::Engine::Network) {
+        return Vec::new();
+    }
+
+    let api::JobSpec { resources, batch, .. } = spec;
+    let batch = format!(
+        "{} in {}, in microbatches of {}",
+        output::format_count(batch.global.get(), "sample"),
+        output::format_count(batch.lanes.get(), "lane"),
+        batch.microbatch_size()
+    );
+    vec![("device", format!("{} in {}", resources.device, resources.precision)), ("batch", batch)]
 }
 
 /// Formats the restart count, such as "3, 2 of them without restarting the surviving ranks".

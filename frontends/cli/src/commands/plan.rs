@@ -30,14 +30,16 @@ pub async fn show(global: &GlobalArgs, args: &Args) -> Result<()> {
     let device = DeviceProfile::for_job(&args.gpu, &spec)?;
     spec.resources.device = if device.is_cpu { DeviceKind::Cpu } else { DeviceKind::Cuda };
     spec.resources.ranks = RankCount::Fixed(args.hosts.saturating_mul(args.gpus));
-    planner::choose_lanes(&mut spec)?;
 
-    let workload = Workload::from_spec(&spec)?;
     let cluster = ClusterTopology {
         hosts: args.hosts.get() as usize,
         ranks_per_host: args.gpus.get() as usize,
         device,
     };
+    let gpu_note = planner::choose_gpu_settings_for(&mut spec, &cluster, &args.gpu);
+    planner::choose_lanes(&mut spec)?;
+
+    let workload = Workload::from_spec(&spec)?;
     let plans = RankedPlans::search(&workload, &cluster);
     let recommended = plans.recommended();
     let configured_plan = ParallelPlan::from_settings(&spec.parallel, &workload, &cluster);
@@ -50,10 +52,11 @@ pub async fn show(global: &GlobalArgs, args: &Args) -> Result<()> {
         Err(_) => String::new(),
     };
 
-    if let Some(note) = spec.batch.chosen_lanes_note() {
+    if let Some(note) = gpu_note.or(spec.batch.chosen_lanes_note()) {
         eprintln!("note: {note}");
         if recommended.is_ok() {
             job_toml += &format!("\n[batch]\nlanes = {}\n", workload.lanes);
+            job_toml.extend(spec.batch.microbatch.map(|size| format!("microbatch = {size}\n")));
         }
     }
 
@@ -69,6 +72,8 @@ pub async fn show(global: &GlobalArgs, args: &Args) -> Result<()> {
             "adapter_parameters": workload.sizes.adapter_params_per_layer * workload.sizes.layers,
             "ranks": cluster.ranks(),
             "lanes": workload.lanes,
+            "microbatch": workload.microbatch_size,
+            "precision": workload.precision,
             "warnings": warnings,
             "recommended": recommended.as_ref().ok().copied().map(to_json),
             "given": configured_plan.as_ref().map(to_json),
@@ -109,8 +114,8 @@ pub async fn show(global: &GlobalArgs, args: &Args) -> Result<()> {
 
     if !cluster.device.is_cpu {
         output::print_line(&format!(
-            "The times are estimates from the data sheet of the {}, with resources.precision = \"{}\". Cohort has \
-             not been timed on a GPU.",
+            "The times are estimates for the {}, with resources.precision = \"{}\". Their rates were measured \
+             on one H200, and Cohort has not been timed on several GPUs.",
             args.gpu,
             setting_name(&workload.precision)
         ));
@@ -258,7 +263,7 @@ fn format_job_sections(
     let parallel =
         if settings.is_empty() { String::new() } else { format!("\n[parallel]\n{settings}") };
     let precision = match precision {
-        Precision::F32 => String::new(),
+        Precision::F32 if cluster.device.is_cpu => String::new(),
         other => format!("precision = \"{}\"\n", setting_name(&other)),
     };
     Ok(format!("[resources]\ndevice = \"{device}\"\n{precision}ranks = {ranks}\n{parallel}"))

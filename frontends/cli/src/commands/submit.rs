@@ -10,7 +10,7 @@ use client::ClusterClient;
 
 use crate::args::{GlobalArgs, ResumeArgs, SubmitArgs};
 use crate::commands::check::requirements;
-use crate::commands::job_file::{MAX_CHECKED_BYTES, apply_resume_overrides, read_job};
+use crate::commands::job_file::{MAX_CHECKED_BYTES, apply_resume_overrides, read_job_to_submit};
 use crate::commands::plan::hosts::warn_about_capacity;
 use crate::commands::stored::adopt::LaunchedRun;
 use crate::commands::stored::launch::Launcher;
@@ -91,7 +91,7 @@ pub async fn submit(global: &GlobalArgs, args: &SubmitArgs) -> Result<()> {
 }
 
 async fn submit_job(global: &GlobalArgs, args: &SubmitArgs) -> Result<()> {
-    let mut spec = read_job(global, &args.job).await?;
+    let mut spec = read_job_to_submit(global, &args.job).await?;
     spec.experiment = args.experiment.clone().or(spec.experiment);
     if let Some(library) = library::for_job(&spec) {
         let command = library.build_command(&spec).map_err(CliError::usage)?;
@@ -113,7 +113,10 @@ async fn submit_job(global: &GlobalArgs, args: &SubmitArgs) -> Result<()> {
         .is_ok_and(|job| job.parallel.plan == PlanningMode::Auto);
 
     if args.local {
-        requirements::check_gpu_requirements(&spec).await?;
+        // A GPU that Cohort has chosen has passed this check already.
+        if !spec.unset.device {
+            requirements::check_gpu_requirements(&spec).await?;
+        }
         let dir = local_run_folder(global, spec.name.as_str(), args.resume);
         // Spares are standby processes, which need slots too.
         let slots = spec.resources.ranks.max().saturating_add(spec.recovery.spares);

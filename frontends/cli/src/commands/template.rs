@@ -57,7 +57,8 @@ pub async fn from_file(
 }
 
 async fn job_template(global: &GlobalArgs, args: &SubmitArgs) -> Result<ChildSpec> {
-    let mut job = job_file::load_job(global, &args.job).await?;
+    let mut job = job_file::read_job_to_submit(global, &args.job).await?;
+    super::data::check_local_data(&job, Some(job_file::MAX_CHECKED_BYTES))?;
     job.experiment = args.experiment.clone().or(job.experiment);
     Ok(ChildSpec::Workload(library::to_workload(job)?))
 }

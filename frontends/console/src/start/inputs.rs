@@ -210,14 +210,18 @@ pub(super) fn job_setting_inputs(
     let mut inputs = Vec::new();
     if schema.engine == Engine::Network {
         let limit_help = "Set at least one of the two limits.";
+        let device = FormInput::new("resources.device", "Device", "").with_options(["cpu", "cuda"]);
+        // A rerun's device is never chosen anew.
+        let device = match job {
+            Some(_) => device.with_default("cpu"),
+            None => FormInput { placeholder: "a GPU if there is one".into(), ..device },
+        };
         inputs.extend([
             FormInput::new("stop.max_epochs", "Epochs", limit_help),
             FormInput::new("stop.max_steps", "Steps", limit_help),
             FormInput::new("batch.global", "Batch", "Samples per step, across all ranks.")
                 .with_default(64),
-            FormInput::new("resources.device", "Device", "")
-                .with_default("cpu")
-                .with_options(["cpu", "cuda"]),
+            device,
         ]);
     }
     if schema.name == "transformer" {

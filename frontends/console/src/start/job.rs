@@ -541,8 +541,8 @@ async fn finalize_job(
     context: &RequestContext,
     mut job: JobSpec,
 ) -> Result<(WorkloadSpec, Vec<String>)> {
-    let hosts = requests::job::hosts_for_plan(&context.client, &job).await?;
-    let notes = requests::job::plan_and_validate(&mut job, &hosts)?;
+    let capacity = requests::job::capacity_for(&context.client, &job).await?;
+    let notes = requests::job::plan_and_validate(&mut job, &capacity)?;
     for (name, channel) in &job.channels {
         super::check_path_exists(context, &format!("channel `{name}`"), &channel.uri)?;
     }

@@ -12,15 +12,23 @@ use crate::error::{CliError, Result};
 /// them forever. `work` is a job or anything that contains jobs, such as a search or a pipeline's
 /// steps.
 pub async fn check_gpu_requirements(work: &impl Serialize) -> Result<()> {
+    match find_gpu_problem(work).await {
+        Some(reason) => Err(CliError::usage(format!("{reason}; {}", trainer::USE_CPU_HINT))),
+        None => Ok(()),
+    }
+}
+
+/// Returns why this host cannot run the GPU jobs in `work`.
+pub async fn find_gpu_problem(work: &impl Serialize) -> Option<String> {
     let mut requirements = gpu_requirements(&json!(work));
     requirements.dedup();
     for resources in requirements {
         let output = CheckProcess::run(&CheckStage::Admit(resources), None, DRIVER_TIMEOUT).await;
-        if let Some(reason) = output.failure {
-            return Err(CliError::usage(format!("{reason}; {}", trainer::USE_CPU_HINT)));
+        if output.failure.is_some() {
+            return output.failure;
         }
     }
-    Ok(())
+    None
 }
 
 /// Returns the resources of every GPU job anywhere in a JSON document.

@@ -4,7 +4,7 @@
 
 use std::path::Path;
 
-use api::{JobSpec, Secret};
+use api::{JobSpec, Secret, WorkloadSpec};
 use client::models::is_mlflow_model_uri;
 use coordinator_core::kinds::child::ChildSpec;
 use coordinator_core::kinds::model::{Approval, ModelEdit};
@@ -89,18 +89,31 @@ pub(super) async fn build_action(
     let numeric_placeholders: Vec<_> = numeric_placeholders.collect();
     numeric_placeholders.iter().for_each(|(path, example, _)| set_number(&mut keys, path, example));
 
-    let (child, pending) = build_child(global, kind, keys.clone())
+    let (mut child, pending) = build_child(global, kind, keys.clone())
         .await
         .map_err(|error| error.map_message(|text| markers.restore_placeholders(text)))?;
+
+    let varied_keys = Vec::from_iter(numeric_placeholders.iter().map(|(path, ..)| path.join(".")));
+    let varied_keys = Vec::from_iter(varied_keys.iter().map(String::as_str));
+    let allow_varied_keys = |child: &mut ChildSpec| match child {
+        ChildSpec::Workload(WorkloadSpec::Job(job)) => {
+            planner::allow_varied_keys(job, &varied_keys)
+        }
+        _ => None,
+    };
+    job_file::print_notes(allow_varied_keys(&mut child));
+
     let baseline = without_reports(&child);
     let mut template = json!(child);
     markers.expand_markers(&mut template).map_err(CliError::usage)?;
 
-    // Keep the job's lanes, which could otherwise change with the numbers that are tried below.
+    // Keep the job's choices, which could otherwise change with the numbers that are tried below.
     if kind == "job"
-        && let ChildSpec::Workload(api::WorkloadSpec::Job(job)) = &child
+        && let ChildSpec::Workload(WorkloadSpec::Job(job)) = &child
     {
-        api::job::apply_overrides(&mut keys, &[format!("batch.lanes={}", job.batch.lanes)])?;
+        let mut choices = job.unset_values();
+        choices.retain(|it| job.batch.microbatch.is_some() || !it.starts_with("batch.microbatch"));
+        api::job::apply_overrides(&mut keys, &choices)?;
     }
 
     // To find where a number ends up in the child, rebuild it with another number and compare.
@@ -109,7 +122,8 @@ pub(super) async fn build_action(
         for probe_value in probe_values(example) {
             let mut keys = keys.clone();
             set_number(&mut keys, path, &probe_value);
-            if let Ok((probed, _)) = build_child(global, kind, keys).await {
+            if let Ok((mut probed, _)) = build_child(global, kind, keys).await {
+                allow_varied_keys(&mut probed);
                 let probed = without_reports(&probed);
                 is_placed = baseline != probed
                     && place_expression(

@@ -1,23 +1,35 @@
 //! Finds the GPUs and the free disk space of the hosts on which a job will run.
 //!
-//! Nothing here fails, because a job can be planned and checked without a cluster.
+//! A job can be planned and checked without a cluster, so a missing one is no error.
 
 use std::time::Duration;
 
 use api::JobSpec;
 use api::config::ClusterConfig;
 use api::diagnosis::host::HostFacts;
-use api::resources::HostResources;
+use api::resources::{HostResources, JobCapacity};
 use client::ClusterClient;
 use planner::{CapacityWarning, FreeSpace, GpuHost, ModelFootprint};
 use tokio::time::timeout;
 
 use crate::args::GlobalArgs;
 use crate::context::{ClusterAccess, read_config};
+use crate::error::Result;
 use crate::output;
 
 /// Limits the query for the hosts' reports, so that a stuck host cannot hold up a submission.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Returns the hardware that a new job can get. Fails if the cluster does not respond, because the
+/// job would otherwise be set up for the wrong hardware.
+pub async fn find_capacity(global: &GlobalArgs) -> Result<JobCapacity> {
+    if global.is_local {
+        return Ok(JobCapacity { hosts: find_resources(global).await, gpu_quota: None });
+    }
+
+    let Some(access) = find_if_running(global) else { return Ok(JobCapacity::default()) };
+    Ok(access.connect().await?.job_capacity().await?)
+}
 
 /// Returns the resources of the cluster's workers, or of this host for a local run.
 pub async fn find_resources(global: &GlobalArgs) -> Vec<HostResources> {
@@ -28,7 +40,8 @@ pub async fn find_resources(global: &GlobalArgs) -> Vec<HostResources> {
 
     // Wait for a slow coordinator, because the job's plan depends on the response.
     let Some(client) = connect_if_running(global).await else { return Vec::new() };
-    requests::job::worker_resources(&client).await.unwrap_or_default()
+    let workers = client.available_workers().await.unwrap_or_default();
+    workers.into_iter().map(|worker| worker.resources).collect()
 }
 
 /// Prints and returns the reasons why the job's model could not be saved or served.
@@ -76,9 +89,10 @@ fn local_config(global: &GlobalArgs) -> ClusterConfig {
 }
 
 async fn connect_if_running(global: &GlobalArgs) -> Option<ClusterClient> {
+    find_if_running(global)?.connect().await.ok()
+}
+
+fn find_if_running(global: &GlobalArgs) -> Option<ClusterAccess> {
     let (access, _) = ClusterAccess::find(global).ok()?;
-    if access.is_stopped(global) {
-        return None;
-    }
-    access.connect().await.ok()
+    (!access.is_stopped(global)).then_some(access)
 }

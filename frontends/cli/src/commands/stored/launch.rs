@@ -17,6 +17,7 @@ use store::model_files::weights_name;
 use super::adopt::{LaunchedRun, adopt_run};
 use super::{data, lookup};
 use crate::args::GlobalArgs;
+use crate::commands::check::requirements;
 use crate::commands::plan::hosts::find_resources;
 use crate::context::ClusterAccess;
 use crate::error::{CliError, Result};
@@ -171,7 +172,7 @@ impl Launcher<'_> {
         let has_same_settings = |run: &StoredRun| {
             let mut spec = spec.clone();
             if let (WorkloadSpec::Job(job), WorkloadSpec::Job(old_job)) = (&mut spec, &run.spec) {
-                restore_lanes(job, old_job);
+                job.restore_unset_settings(old_job);
             }
             stored_run::changed_settings(&run.spec, &spec).is_empty()
         };
@@ -241,8 +242,8 @@ impl Launcher<'_> {
         Ok(Some(LaunchedRun { record, last_old_generation, is_resumed: true }))
     }
 
-    /// Gives a job the lanes and the `tensor` size of the run that it continues, if its file leaves
-    /// them to Cohort. Both affect the result.
+    /// Gives a job the device, precision, lanes, microbatch and `tensor` size of the run that it
+    /// continues, if its file leaves them to Cohort. They all affect the result.
     async fn keep_recorded_choices(
         &self,
         mut spec: WorkloadSpec,
@@ -252,14 +253,18 @@ impl Launcher<'_> {
             return Ok(spec);
         };
 
-        let has_restored_lanes = restore_lanes(job, old_job);
-        if has_restored_lanes {
-            eprintln!("note: a resumed job keeps its batch.lanes = {}", job.batch.lanes);
+        let chosen_device = job.resources.device;
+        let restored = job.restore_unset_settings(old_job);
+        if !restored.is_empty() {
+            eprintln!("note: a resumed job keeps its {}", restored.join(", "));
+        }
+        if self.global.is_local && job.resources.device != chosen_device {
+            Box::pin(requirements::check_gpu_requirements(&*job)).await?;
         }
 
         let old_tensor = old_job.parallel.tensor;
         let new_tensor = job.parallel.tensor;
-        if self.has_auto_plan && (has_restored_lanes || new_tensor != old_tensor) {
+        if self.has_auto_plan && (!restored.is_empty() || new_tensor != old_tensor) {
             let hosts = Box::pin(find_resources(self.global)).await;
             if let Ok(plan_note) = planner::replan_with_tensor(job, &hosts, old_tensor) {
                 eprintln!("note: a resumed job keeps its parallel.tensor = {old_tensor}");
@@ -350,20 +355,6 @@ impl Launcher<'_> {
         }
         Ok(())
     }
-}
-
-/// Gives a job that sets no lanes those of the run that it continues, whatever its ranks are now.
-/// Returns whether they changed.
-fn restore_lanes(job: &mut JobSpec, old_job: &JobSpec) -> bool {
-    let must_restore = job.batch.has_automatic_lanes
-        && job.batch.global == old_job.batch.global
-        && job.batch.microbatch == old_job.batch.microbatch
-        && job.batch.lanes != old_job.batch.lanes;
-    if must_restore {
-        job.batch.lanes = old_job.batch.lanes;
-        job.batch.has_automatic_lanes = false;
-    }
-    must_restore
 }
 
 fn has_same_resources(old_spec: &WorkloadSpec, new_spec: &WorkloadSpec) -> bool {

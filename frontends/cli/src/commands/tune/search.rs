@@ -21,7 +21,7 @@ use super::options::resolve_option;
 use super::{TuneArgs, file};
 use crate::args::{GlobalArgs, RunArgs};
 use crate::commands::check::requirements;
-use crate::commands::{library, run};
+use crate::commands::{job_file, library, run};
 use crate::context::ClusterAccess;
 use crate::error::{CliError, ErrorContext, Result};
 
@@ -93,12 +93,13 @@ impl SearchPlan {
 
         for (index, (_, job)) in sources.iter().enumerate() {
             let Some(job) = job else { continue };
-            requests::search::set_trial_template(
+            let note = requests::search::set_trial_template(
                 &mut spec,
                 index,
                 job,
                 library::to_workload(job.clone())?,
             )?;
+            job_file::print_notes(note);
         }
         tuning::validate_spec(&spec).map_err(CliError::usage)?;
         crate::retired::warn_about_ignored(&requests::search::ignored_settings(&spec));
