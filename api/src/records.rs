@@ -10,6 +10,7 @@
 pub(crate) mod checkpoint;
 mod envelope;
 mod goodput;
+mod gpu_use;
 pub(crate) mod phase;
 mod placement;
 mod replicas;
@@ -28,6 +29,7 @@ pub use self::envelope::{
     stored_project_name,
 };
 pub use self::goodput::Goodput;
+pub use self::gpu_use::GpuUse;
 pub use self::phase::Phase;
 pub use self::placement::{GenerationFailure, InitialRank, Placement};
 pub use self::replicas::ReplicasSpec;
@@ -213,6 +215,9 @@ pub struct JobStatus {
     pub last_reported_step: Step,
     /// How the workload's time was used.
     pub goodput: Goodput,
+    /// How well the last reported step used the GPUs. Only for jobs on GPUs.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub gpu: Option<Box<GpuUse>>,
     /// The cost of the workload's ranks.
     pub cost: Cost,
     /// The price of a slot on each current worker.

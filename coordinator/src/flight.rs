@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use api::diagnosis::finding::{FlightReport, FlightSource, RankFlight};
 use api::diagnosis::flight::{FlightLog, MAX_FLIGHT_ENTRIES, MAX_FLIGHT_LOG_BYTES};
+use api::diagnosis::profile::ProfileResponse;
 use api::diagnosis::stacks::{MAX_DUMP_BYTES, StackDump};
 use api::job::MAX_LANES;
 use api::lock;
@@ -60,6 +61,8 @@ pub(crate) enum RankResponse {
     Flight(Box<FlightLog>),
     /// The stacks of the rank's threads.
     Stacks(Box<StackDump>),
+    /// The state of the rank's profile.
+    Profile(ProfileResponse),
 }
 
 /// Selects the stack dumps to include in a report.
@@ -250,7 +253,7 @@ impl FlightLogCollector {
     }
 
     /// Queries the running ranks, and waits for their responses.
-    async fn query_ranks(
+    pub(crate) async fn query_ranks(
         &self,
         leadership: &LeaderHandle,
         job: &Name,
@@ -261,10 +264,10 @@ impl FlightLogCollector {
         // `MAX_LANES` is also the upper bound on a job's rank count.
         let mut query = self.queries.start_query(job, MAX_LANES as usize);
         let query_id = query.query_id;
-        let locations = leadership.query_ranks(job.clone(), generation, query_id, request).await?;
+        let locations =
+            leadership.query_ranks(job.clone(), generation, query_id, request.clone()).await?;
 
-        let connected_count =
-            locations.iter().filter(|placement| placement.session.is_some()).count();
+        let connected_count = locations.iter().filter_map(|it| request.session_to(it)).count();
         let mut responses = tokio::select! {
             responses = query.collect_responses(connected_count, max_wait) => responses,
             // The sessions ended with the leadership, so missing responses would say nothing about
@@ -303,7 +306,7 @@ impl FlightLogCollector {
                     flight.log = Some(*log);
                     String::new()
                 }
-                Some(Ok(RankResponse::Stacks(_))) => "it sent an unexpected response".into(),
+                Some(Ok(_)) => "it sent an unexpected response".into(),
                 Some(Err(reason)) => reason,
                 None if placement.session.is_none() => {
                     format!("its worker `{}` is not connected", placement.worker)

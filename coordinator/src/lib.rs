@@ -21,6 +21,7 @@ mod index;
 mod journal;
 mod leader;
 mod logs;
+mod profile;
 mod prometheus;
 mod queues;
 mod raft_node;

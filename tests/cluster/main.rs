@@ -94,6 +94,7 @@ mod pipelines;
 mod planning;
 mod points;
 mod poison;
+mod profile;
 mod programs;
 mod provenance;
 mod pythons;

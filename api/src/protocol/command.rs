@@ -11,7 +11,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::ids::{Generation, Name, NodeId};
+use crate::diagnosis::profile::ProfileRequest;
+use crate::ids::{Generation, Name, NodeId, Rank};
 use crate::ignored::IgnoredSettingsChange;
 use crate::protocol::events::ModelArtifact;
 use crate::protocol::query::Query;
@@ -237,6 +238,18 @@ pub enum Command {
         /// rank was replaced are returned.
         stacks: bool,
     },
+    /// Makes ranks of a running job record their next steps, or reads that recording. Returns a
+    /// [`ProfileProgress`](crate::diagnosis::profile::ProfileProgress).
+    Profile {
+        /// The name or id of the job.
+        job: String,
+        /// The generation from the first response. The request is rejected once the job has left it.
+        generation: Option<Generation>,
+        /// The ranks to ask. If empty, the job's first ranks are asked.
+        ranks: BTreeSet<Rank>,
+        /// The request to each rank.
+        request: ProfileRequest,
+    },
 }
 
 impl Command {
@@ -275,6 +288,7 @@ impl Command {
             Self::AnnouncePool { .. } => "announce-pool",
             Self::Queue => "queue",
             Self::Flight { .. } => "flight",
+            Self::Profile { .. } => "profile",
         }
     }
 }

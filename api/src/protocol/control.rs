@@ -8,14 +8,17 @@
 //! The *generation* increases each time the ranks form a new process group. A *flight log* lists a
 //! rank's most recent collective operations.
 
+mod profile_slot;
+
 use std::io::{BufRead, BufReader, Read, Write};
 use std::os::fd::AsFd;
 use std::os::unix::net::UnixStream;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+pub use self::profile_slot::ProfileSlot;
 use crate::diagnosis::flight::FlightLog;
 use crate::diagnosis::stacks::{CAPTURE_THREAD, StackFrame};
 use crate::ids::Generation;
@@ -55,6 +58,7 @@ struct ControlState {
     abort_hook: Mutex<Option<AbortHook>>,
     flight_hook: Mutex<Option<FlightHook>>,
     stacks_hook: Mutex<Option<StacksHook>>,
+    profile_slot: Mutex<ProfileSlot>,
 }
 
 /// Makes the kernel kill this task when its worker ends, for whatever reason.
@@ -145,6 +149,12 @@ impl ControlSocket {
     /// Returns whether the rank was asked to stop and export its model.
     pub fn model_requested(&self) -> bool {
         self.stop_requested() && self.shared.model_requested.load(Ordering::Relaxed)
+    }
+
+    /// Locks the state of the rank's profile. Release it at once, because the thread that reads
+    /// orders needs it too.
+    pub fn profile_slot(&self) -> MutexGuard<'_, ProfileSlot> {
+        lock(&self.shared.profile_slot)
     }
 
     /// Sets the function that interrupts the group. The thread that reads orders calls it.
@@ -251,6 +261,10 @@ fn handle_order(order: RankOrder, control: &ControlSocket, sender: &Sender<RankO
             control.send_flight_log(request_id, max_entries)
         }
         RankOrder::Stacks => control.send_stacks(),
+        RankOrder::Profile { request, profile } => {
+            let response = control.profile_slot().respond(profile);
+            control.send_response(&RankReport::Profile { request, response });
+        }
         RankOrder::Regroup(regroup) => {
             let reason = regroup.reason.clone();
             // Queue the order before interrupting the group, because the interrupted training

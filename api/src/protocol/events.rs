@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::ids::{Generation, Rank, Step};
 pub use crate::records::CheckpointInfo;
-use crate::records::JobStatus;
+use crate::records::{GpuUse, JobStatus};
 pub use crate::spec::model::ModelArtifact;
 
 /// A breakdown of one step's time, in seconds. Data, compute, communication and checkpoint add up
@@ -68,6 +68,9 @@ pub struct StepMetrics {
     /// The slowest rank of the previous step. `None` if there is only one rank.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub slowest: Option<SlowestRank>,
+    /// How well the step used the GPUs. `None` on CPUs.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub gpu: Option<Box<GpuUse>>,
 }
 
 /// The rank that needs the most time per microbatch.

@@ -19,6 +19,7 @@ pub use self::rank::{FINAL_FLIGHT_LOG_REQUEST, RankMessage, RankOrder, RankRepor
 pub use self::secrets::TaskSecrets;
 use crate::diagnosis::flight::FlightLog;
 use crate::diagnosis::host::HostFacts;
+use crate::diagnosis::profile::ProfileResponse;
 use crate::diagnosis::stacks::StackDump;
 use crate::ids::{Generation, Name, NodeId, Secret, TaskId};
 use crate::price::HostPrice;
@@ -110,6 +111,15 @@ pub enum WorkerMessage {
         #[serde(default, skip_serializing_if = "String::is_empty")]
         #[serde(rename = "why")]
         missing_reason: String,
+    },
+    /// The response to [`RankOrder::Profile`]. Sent only once.
+    Profile {
+        /// The number of the request.
+        request: u64,
+        /// The task.
+        task: TaskId,
+        /// The response of the rank, or of the worker if the rank cannot respond.
+        response: ProfileResponse,
     },
     /// The response to [`CoordinatorMessage::Stacks`]. Sent only once.
     Stacks {

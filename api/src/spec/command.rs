@@ -242,7 +242,7 @@ pub struct CommandSpec {
 
 impl CommandSpec {
     /// The highest [`Self::level`] that this release knows.
-    pub const LEVEL: u32 = Self::BF16_GRADIENTS_LEVEL;
+    pub const LEVEL: u32 = Self::PROFILE_LEVEL;
     /// The level from which workers can stream and shuffle channels.
     pub const STREAMING_LEVEL: u32 = 3;
     /// The level from which workers support sharded models and hierarchical collectives.
@@ -256,6 +256,8 @@ impl CommandSpec {
     pub const DATA_ENGINE_LEVEL: u32 = 7;
     /// The level from which ranks can sum their gradients in bf16, and keep more data in flight.
     pub const BF16_GRADIENTS_LEVEL: u32 = 8;
+    /// The level from which ranks record profiles.
+    pub const PROFILE_LEVEL: u32 = 9;
 
     /// Returns the protocol level that a worker needs to read this spec. A worker with a lower
     /// level would fail to read the spec and disconnect, so the leader does not send it such tasks.

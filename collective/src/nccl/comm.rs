@@ -44,6 +44,23 @@ pub(super) struct NcclComm {
 }
 
 impl NcclComm {
+    /// Describes one launch for a profile. Its bytes are those that this rank passes to NCCL.
+    pub fn describe<T: Element>(&self, calls: &[NcclCall<T>]) -> cuda::Work {
+        let describe_call = |call: &NcclCall<T>| match call {
+            NcclCall::AllReduce(input, _) => ("all-reduce", input.byte_len()),
+            NcclCall::ReduceScatter(input, _) => ("reduce-scatter", input.byte_len()),
+            NcclCall::AllGather(input, _) => ("all-gather", input.byte_len()),
+            NcclCall::Send(input, _) => ("send and receive", input.byte_len()),
+            NcclCall::Receive(..) => ("send and receive", 0),
+        };
+        let operation = calls.first().map_or("send and receive", |call| describe_call(call).0);
+        cuda::Work {
+            name: format!("NCCL {operation} ({})", self.group_name),
+            bytes: calls.iter().map(|call| describe_call(call).1 as u64).sum(),
+            flops: 0,
+        }
+    }
+
     /// Starts initializing a communicator on the calling thread's GPU.
     pub fn start_init(
         nccl: &Nccl,

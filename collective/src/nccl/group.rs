@@ -240,8 +240,10 @@ impl NcclGroup {
 
     /// Blocks until the calls are enqueued in the stream.
     pub(super) fn launch<T: Element>(&self, calls: &[NcclCall<T>]) -> CollectiveResult<()> {
-        let launch_result =
-            self.comm.start_launch(calls, self.exchanges.gpu().communication_stream());
-        self.exchanges.wait_until_ready(&self.comm, launch_result)
+        let stream = self.exchanges.gpu().communication_stream();
+        stream.traced(
+            || self.comm.describe(calls),
+            || self.exchanges.wait_until_ready(&self.comm, self.comm.start_launch(calls, stream)),
+        )
     }
 }

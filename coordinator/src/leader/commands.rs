@@ -34,6 +34,7 @@ use crate::leader::leadership::LeaderHandle;
 use crate::leader::shared_store::adoption::RunAdoption;
 use crate::leader::shared_store::{ownership, search};
 use crate::leader::{cost, hub_tokens};
+use crate::profile::query_profile;
 use crate::raft_node::RaftHandle;
 use crate::rpc::authenticator::{Authenticator, MAX_USER_CHARS};
 use crate::rpc::peers::PeerClients;
@@ -311,6 +312,13 @@ impl CommandExecutor {
                     .flight_report(&leadership, &format!("@{}", key.id), *generation, *stacks)
                     .await;
             }
+            Command::Profile { generation, ranks, request, .. } => {
+                let job = find_profiled_job(&records, &permissions, &resolved_command)?;
+                let collector = &self.flight_logs;
+                let progress =
+                    query_profile(collector, &leadership, &job, *generation, ranks, *request);
+                return json_reply(to_json(&progress.await?));
+            }
             _ => {}
         }
 
@@ -476,7 +484,9 @@ pub(crate) fn audit_target(command: &Command) -> String {
         | Command::Delete { kind, name, .. } => {
             format!("{kind}/{name}")
         }
-        Command::Resume { name, .. } => format!("{KIND_WORKLOAD}/{name}"),
+        Command::Resume { name, .. } | Command::Profile { job: name, .. } => {
+            format!("{KIND_WORKLOAD}/{name}")
+        }
         Command::Adopt(request) => format!("{KIND_WORKLOAD}/{}", request.id),
         Command::QueueAdopted { run } => format!("{KIND_WORKLOAD}/{}", run.id),
         Command::Register { name, .. } => format!("{}/{name}", api::records::KIND_MODEL),
@@ -505,6 +515,18 @@ fn find_job(records: &Records, name: &str) -> Result<Workload<WorkloadSpec>, Sta
     let job = records.read::<Workload<WorkloadSpec>>(&key.kind, &key.id);
     let job = job.map_err(|error| Status::internal(error.to_string()))?;
     job.map(|(_, job)| job).ok_or_else(|| Status::not_found("it was deleted"))
+}
+
+/// Returns the job of a [`Command::Profile`] whose name is resolved. The command never reaches the
+/// leader's second permission check, so any error of this one is final.
+fn find_profiled_job(
+    records: &Records,
+    permissions: &Permissions,
+    command: &Command,
+) -> Result<Workload<WorkloadSpec>, Status> {
+    permissions.authorize_command(records, command).map_err(rejection_status)?;
+    let Command::Profile { job, .. } = command else { unreachable!("only called for a profile") };
+    find_job(records, job)
 }
 
 fn json_reply(json: Result<Vec<u8>, Status>) -> Result<pb::ExecuteReply, Status> {

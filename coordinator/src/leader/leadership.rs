@@ -3,16 +3,18 @@
 //! Every term has its own queue. When the term ends, all callers still waiting for a response get
 //! an error.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use api::audit::AuditEvent;
 use api::caller::Caller;
+use api::diagnosis::profile::ProfileRequest;
 use api::protocol::command::Command;
 use api::protocol::session::{WorkerHello, WorkerMessage};
 use api::queue::QueueView;
 use api::records::WorkerView;
+use api::spec::command::CommandSpec;
 use api::spec::serving::RequestLoad;
 use api::spending::{IdleResource, SpendingQuery};
 use api::{Generation, Name, Rank};
@@ -102,13 +104,34 @@ pub(crate) enum LeaderLoopEvent {
 }
 
 /// A diagnostic query for a job's ranks. The responses are never recorded.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub(crate) enum RankQuery {
     /// Requests each rank's flight log (its most recent operations), with at most `max_entries`
     /// entries.
     FlightLog { max_entries: u32 },
     /// Requests the stack traces of all ranks, or of one rank.
     Stacks { only_rank: Option<Rank>, keep: bool },
+    /// Passes a request of `cluster profile` to some ranks.
+    Profile { ranks: BTreeSet<Rank>, request: ProfileRequest },
+}
+
+impl RankQuery {
+    /// Returns whether the query is for this rank.
+    pub(crate) fn is_for(&self, rank: Rank) -> bool {
+        match self {
+            Self::FlightLog { .. } => true,
+            Self::Stacks { only_rank, .. } => only_rank.is_none_or(|only_rank| only_rank == rank),
+            Self::Profile { ranks, .. } => ranks.contains(&rank),
+        }
+    }
+
+    /// Returns the session over which the query reaches a task, if there is one. A worker of an
+    /// earlier release would end its session on an order that it does not know.
+    pub(crate) fn session_to(&self, location: &TaskLocation) -> Option<SessionId> {
+        let is_unknown_order = matches!(self, Self::Profile { .. })
+            && location.worker_level < CommandSpec::PROFILE_LEVEL;
+        location.session.filter(|_| !is_unknown_order)
+    }
 }
 
 /// A client's command, with the channel for the response.

@@ -271,11 +271,9 @@ impl LeaderTerm {
             }
             LeaderLoopEvent::QueryRanks { job, generation, query_id, query, reply } => {
                 let mut placements = self.leader.task_locations(&job, generation);
-                if let RankQuery::Stacks { only_rank: Some(only_rank), .. } = query {
-                    placements.retain(|placement| placement.rank == only_rank);
-                }
+                placements.retain(|placement| query.is_for(placement.rank));
                 let query_targets = placements.clone();
-                self.after_commit(move |term| term.query_ranks(&query_targets, query_id, query))?;
+                self.after_commit(move |term| term.query_ranks(&query_targets, query_id, &query))?;
                 return self.reply_after_commit(reply, placements);
             }
             LeaderLoopEvent::ListSessions { workload, generation, reply } => {
@@ -365,18 +363,22 @@ impl LeaderTerm {
         &mut self,
         placements: &[TaskLocation],
         query_id: u64,
-        query: RankQuery,
+        query: &RankQuery,
     ) -> Result<(), TermEnded> {
         for placement in placements {
-            let Some(session) = placement.session else { continue };
+            let Some(session) = query.session_to(placement) else { continue };
             let task = placement.task.clone();
-            let message = match query {
+            let message = match *query {
                 RankQuery::FlightLog { max_entries } => {
                     let order = RankOrder::Flight { request: query_id, entries: max_entries };
                     CoordinatorMessage::Deliver { task, order }
                 }
                 RankQuery::Stacks { keep: save_to_store, .. } => {
                     CoordinatorMessage::Stacks { request: query_id, task, save_to_store }
+                }
+                RankQuery::Profile { request: profile, .. } => {
+                    let order = RankOrder::Profile { request: query_id, profile };
+                    CoordinatorMessage::Deliver { task, order }
                 }
             };
             self.send_to_worker(session, message)?;

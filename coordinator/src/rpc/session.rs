@@ -388,6 +388,11 @@ impl SessionReader {
                 );
                 Ok(())
             }
+            WorkerMessage::Profile { request, task, response } => {
+                let response = Ok(RankResponse::Profile(response));
+                self.service.rank_queries.deliver_response(request, &task, response);
+                Ok(())
+            }
             WorkerMessage::Stacks { request, task, dump, missing_reason } => {
                 self.service.rank_queries.deliver_response(
                     request,

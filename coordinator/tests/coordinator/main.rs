@@ -6,6 +6,7 @@ mod flight;
 mod journal;
 mod legacy_methods;
 mod one_coordinator;
+mod profile;
 mod raft_group;
 mod raft_kill;
 mod raft_support;

@@ -443,6 +443,7 @@ impl ProgressView {
         // A program that reads a stream of unknown length reports 0.
         let last_step = metrics.last_step.0;
         let loss = metrics.loss.map_or(String::new(), |loss| format!("loss {loss:.4}, "));
+        let gpu = metrics.gpu.as_ref().map_or(String::new(), |gpu| format!(", {gpu}"));
         match self {
             Self::Json => {}
             Self::Bar(bar, rate) => {
@@ -456,7 +457,7 @@ impl ProgressView {
                 }
                 bar.set_length(last_step);
                 bar.set_position(step);
-                bar.set_message(format!("{loss}{:.1} steps/s", rate.update(step)));
+                bar.set_message(format!("{loss}{:.1} steps/s{gpu}", rate.update(step)));
             }
             Self::Lines { last_printed_at, .. } => {
                 if step != last_step
@@ -471,8 +472,8 @@ impl ProgressView {
                     tokens => format!("{tokens:.0} tokens/s"),
                 };
                 match last_step {
-                    0 => eprintln!("step {step}: {loss}{speed}"),
-                    _ => eprintln!("step {step}/{last_step}: {loss}{speed}"),
+                    0 => eprintln!("step {step}: {loss}{speed}{gpu}"),
+                    _ => eprintln!("step {step}/{last_step}: {loss}{speed}{gpu}"),
                 }
             }
         }

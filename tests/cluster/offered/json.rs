@@ -241,6 +241,7 @@ impl FieldCollector<'_> {
         let mut follow = self.start("follow", "long");
         follow.wait_for_checkpoint(1);
         self.run("job", "long");
+        self.run("profile", "long --steps 1");
         self.run("jobs", "");
 
         self.run("run", "--detach --name waits --host-label zone=none true");

@@ -10,12 +10,14 @@ mod archive;
 mod device_time;
 pub(crate) mod divergence;
 mod finish;
+mod gpu_meter;
 mod learning;
 mod mixing;
 pub(crate) mod norm;
 pub(crate) mod optimizer;
 pub(crate) mod order;
 mod passes;
+mod profiler;
 pub(crate) mod progress_reporter;
 mod row_gather;
 pub(crate) mod sampler;
@@ -31,10 +33,10 @@ mod sweeps;
 use std::sync::Once;
 use std::time::Instant;
 
-use api::Rank;
 use api::protocol::control::ControlSocket;
 use api::protocol::events::{Evaluation, SlowestRank, StepMetrics};
 use api::protocol::session::{RankReport, StopCause};
+use api::{Rank, Step};
 use collective::{FlightRecorder, Protocol, ReduceOp};
 use planner::PassPlan;
 
@@ -46,8 +48,10 @@ use crate::parallel::{
 use crate::recovery::membership::Membership;
 use crate::recovery::rank_state::RankState;
 use crate::train::divergence::MicrobatchLosses;
+use crate::train::gpu_meter::GpuMeter;
 use crate::train::norm::NormSubtrees;
 use crate::train::order::SampleOrder;
+use crate::train::profiler::Profiler;
 use crate::train::progress_reporter::ProgressReporter;
 use crate::train::sampler::Sampler;
 use crate::train::samples::StepSamples;
@@ -79,6 +83,9 @@ pub struct Trainer {
     norm_subtrees: NormSubtrees,
     control: ControlSocket,
     recorder: FlightRecorder,
+    profiler: Profiler,
+    /// `None` on a CPU.
+    gpu_meter: Option<GpuMeter>,
     started_at: Instant,
     /// When the last update was enqueued on the GPU. The host does not wait for it, so the next
     /// step's time counts from then.
@@ -144,6 +151,8 @@ impl Trainer {
             lanes,
             groups,
             checkpoints,
+            profiler: Profiler::new(control.clone(), membership.rank, rank_state.device.gpu()),
+            gpu_meter: GpuMeter::new(rank_state, membership.world_size),
             control,
             recorder,
             started_at: Instant::now(),
@@ -187,19 +196,27 @@ impl Trainer {
             }
         }
 
+        let first_step = rank_state.step().0 + 1;
         while rank_state.step().0 < rank_state.last_step {
             let run_step = if rank_state.learner().is_some() {
                 Self::learner_step
             } else {
                 Self::network_step
             };
+            self.profiler.start_step(Step(rank_state.step().0 + 1));
+            self.profiler.enter_phase("compute");
             if let Some(metrics) = run_step(self, rank_state)? {
+                self.profiler.enter_phase("report");
                 self.report_step(rank_state, metrics)?;
+            }
+            if rank_state.step().0 == first_step {
+                self.finish_gpu_start(rank_state)?;
             }
             self.evaluate_if_due(rank_state)?;
             if let Some(outcome) = self.handle_step_boundary(rank_state)? {
                 return Ok(outcome);
             }
+            self.profiler.end_step();
         }
 
         if rank_state.progress.last_evaluated_step != Some(rank_state.step()) {
@@ -208,6 +225,23 @@ impl Trainer {
 
         let _progress_reporter = self.report_waits_for_rank_zero();
         self.finish(rank_state)
+    }
+
+    /// Logs where the time until the first step went, and starts to pin memory for checkpoints.
+    fn finish_gpu_start(&mut self, rank_state: &RankState) -> Result<(), TrainError> {
+        let Some((gpu, state)) = rank_state.device.gpu().zip(rank_state.state.as_ref()) else {
+            return Ok(());
+        };
+        if let Some(line) = crate::startup::finish().filter(|_| self.is_rank_zero()) {
+            println!("{line}");
+        }
+
+        if rank_state.spec.checkpoint.every_steps == 0 {
+            // This frees the memory of a restore.
+            gpu.reserve_pinned_memory(0);
+            return Ok(());
+        }
+        self.checkpoints.reserve(&rank_state.table, state)
     }
 
     /// Keeps a stop from killing the other ranks while rank 0 completes the last checkpoint.
@@ -282,8 +316,7 @@ impl Trainer {
             return Ok(0.0);
         }
 
-        // Wait for the update first, so that it is not counted as checkpoint time.
-        rank_state.device.gpu().inspect(|gpu| gpu.wait());
+        self.profiler.enter_phase("checkpoint");
         let started_at = Instant::now();
         self.stage_checkpoint(rank_state)?;
         Ok(started_at.elapsed().as_secs_f64())
@@ -326,7 +359,8 @@ impl Trainer {
                 metrics.learning_rate.map_or(String::new(), |rate| format!(" rate {rate:.3e}"));
             let step = metrics.step.0;
             let speed = metrics.samples_per_second;
-            println!("step {step}/{}{loss}{rate} {speed:.1} samples/s", rank_state.last_step);
+            let gpu = metrics.gpu.as_ref().map_or(String::new(), |gpu| format!(", {gpu}"));
+            println!("step {step}/{}{loss}{rate} {speed:.1} samples/s{gpu}", rank_state.last_step);
         }
 
         self.control.report(&RankReport::Step(metrics))?;
@@ -345,6 +379,7 @@ impl Trainer {
         let elapsed = self.started_at.elapsed() + self.membership.elapsed.0;
         let timeout_votes = rank_state.spec.stop.max_time.is_some_and(|limit| elapsed >= limit.0);
         let step = rank_state.step().0;
+        self.profiler.enter_phase("agree with the other ranks");
         self.recorder.set_tag(format_args!("agreement after step {step}"));
 
         let stop_votes = self.control.stop_requested();
@@ -422,6 +457,7 @@ impl Trainer {
             return Ok(());
         }
 
+        self.profiler.enter_phase("validation");
         self.recorder.set_tag(format_args!("validation at step {}", step.0));
         self.report_busy("validation")?;
         self.update_enqueued_at = None;

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use api::diagnosis::profile::ProfileResponse;
 use api::protocol::session::{
     Assignment, CoordinatorMessage, ExitCause, RankOrder, SetupFailure, TaskSecrets, WorkerMessage,
 };
@@ -303,10 +304,17 @@ impl TaskManager {
 
     fn deliver(&mut self, task: TaskId, order: RankOrder) {
         if let RankOrder::Flight { request, .. } = order
-            && let Some(missing_reason) = self.flight_log_unavailable_reason(&task)
+            && let Some(missing_reason) = self.unresponsive_reason(&task)
         {
             let response = WorkerMessage::Flight { request, task, log: None, missing_reason };
             return self.context.ledger.queue_response(&response);
+        }
+        if let RankOrder::Profile { request, .. } = order
+            && let Some(reason) = self.unresponsive_reason(&task)
+        {
+            let response = ProfileResponse::Refused(reason);
+            let message = WorkerMessage::Profile { request, task, response };
+            return self.context.ledger.queue_response(&message);
         }
 
         if let Some(handle) = self.running_tasks.get(&task) {
@@ -361,8 +369,8 @@ impl TaskManager {
         });
     }
 
-    /// Returns why a task cannot send its flight log, or `None` if it probably can.
-    fn flight_log_unavailable_reason(&self, task: &TaskId) -> Option<String> {
+    /// Returns why a task cannot respond to a query, or `None` if it probably can.
+    fn unresponsive_reason(&self, task: &TaskId) -> Option<String> {
         let Some(handle) = self.running_tasks.get(task).filter(|it| !it.is_exit_reported()) else {
             return Some(NOT_RUNNING_REASON.into());
         };

@@ -18,6 +18,7 @@ use super::assignment::{Assignment, Regroup};
 use crate::config::{ServeSection, StoreSection};
 use crate::data_report::ChannelReport;
 use crate::diagnosis::flight::FlightLog;
+use crate::diagnosis::profile::{ProfileRequest, ProfileResponse};
 use crate::diagnosis::stacks::StackFrame;
 use crate::exec::ModelPlans;
 use crate::ids::{Generation, Rank, Secret, Step};
@@ -98,6 +99,14 @@ pub enum RankOrder {
     },
     /// Respond at once with a [`RankReport::Stacks`], whatever the training loop is doing.
     Stacks,
+    /// Respond at once with a [`RankReport::Profile`]. Only for the ranks of a job, on workers with
+    /// [`CommandSpec::PROFILE_LEVEL`].
+    Profile {
+        /// The request number, echoed in the response.
+        request: u64,
+        /// What the client asks for.
+        profile: ProfileRequest,
+    },
 }
 
 impl RankOrder {
@@ -264,6 +273,13 @@ pub enum RankReport {
         request: u64,
         /// The log. `None` if there is none yet.
         log: Option<Box<FlightLog>>,
+    },
+    /// The response to a [`RankOrder::Profile`], which the worker forwards.
+    Profile {
+        /// The request number of the order.
+        request: u64,
+        /// The response.
+        response: ProfileResponse,
     },
     /// The rank's thread stacks. The worker forwards or saves them.
     Stacks {

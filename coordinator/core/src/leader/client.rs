@@ -212,7 +212,8 @@ impl Leader {
             | Command::Adopt(_)
             | Command::Cost { .. }
             | Command::Cleanup { .. }
-            | Command::Flight { .. } => {
+            | Command::Flight { .. }
+            | Command::Profile { .. } => {
                 Err(Rejection::Invalid(format!("`{}` is not a change", command.name())))
             }
         }

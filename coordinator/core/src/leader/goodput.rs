@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use api::ids::{Name, Step};
 use api::price::SlotRate;
 use api::protocol::events::StepTime;
-use api::records::{self, Goodput, JobStatus, Phase, PhaseChange};
+use api::records::{self, Goodput, GpuUse, JobStatus, Phase, PhaseChange};
 use api::spec::WorkloadSpec;
 
 use super::Leader;
@@ -42,6 +42,8 @@ pub(super) struct PendingStats {
     provisional_ms: u64,
     /// The latest value of each newly reported metric, shown in job listings.
     pub(super) metrics: BTreeMap<String, f64>,
+    /// How well the newest step used the GPUs.
+    pub(super) gpu: Option<Box<GpuUse>>,
     /// The number of newly reported requests to replicas.
     pub(super) requests: u64,
 }
@@ -90,6 +92,9 @@ impl Leader {
                 api::metrics::merge_non_finite(std::mem::take(metrics), non_finite_metrics);
             merged_metrics.append(&mut gang.pending_stats.metrics);
             (*metrics, *non_finite_metrics) = api::metrics::split_non_finite(merged_metrics);
+        }
+        if gang.pending_stats.steps > 0 {
+            record.status.gpu = gang.pending_stats.gpu.take();
         }
         if gang.pending_stats.requests > 0 {
             add_saturating(record.status.requests.get_or_insert(0), gang.pending_stats.requests);

@@ -67,6 +67,7 @@ impl Leader {
             WorkerMessage::Heartbeat
             | WorkerMessage::Logs { .. }
             | WorkerMessage::Flight { .. }
+            | WorkerMessage::Profile { .. }
             | WorkerMessage::Stacks { .. }
             | WorkerMessage::Offloaded { .. }
             | WorkerMessage::Uploaded { .. }
@@ -149,6 +150,7 @@ impl Leader {
                 gang.progress_monitor.record_progress(now);
                 if let JobEvent::Step(metrics) = &metrics_event {
                     gang.pending_stats.step(metrics.step, &metrics.time, now);
+                    gang.pending_stats.gpu.clone_from(&metrics.gpu);
                     gang.progress_monitor.track_straggler(metrics, now);
                     let values =
                         [("train:loss", metrics.loss), ("train:accuracy", metrics.accuracy)];
@@ -445,6 +447,7 @@ impl Leader {
             | RankReport::Ready { .. }
             | RankReport::HardwareError { .. }
             | RankReport::Flight { .. }
+            | RankReport::Profile { .. }
             | RankReport::Stacks { .. } => {}
         }
     }

@@ -23,6 +23,8 @@ pub struct TaskLocation {
     pub host: String,
     /// The worker's session, while there is one.
     pub session: Option<SessionId>,
+    /// The worker's compatibility level.
+    pub worker_level: u32,
 }
 
 impl Leader {
@@ -69,6 +71,7 @@ impl Leader {
                     worker: name.clone(),
                     host: worker.host.clone(),
                     session: worker.session,
+                    worker_level: worker.feature_level,
                 })
             }));
         }

@@ -90,12 +90,13 @@ impl Permissions {
                 }
                 Ok(project)
             }
-            Command::Resume { name, .. } => self.authorize_change(records, |records| {
-                let find_command = |not_found| {
-                    names::find_record(records, KIND_COMMAND, name).map_err(|_| not_found)
-                };
-                names::find_record(records, KIND_JOB, name).or_else(find_command)
-            }),
+            Command::Resume { name, .. } | Command::Profile { job: name, .. } => self
+                .authorize_change(records, |records| {
+                    let find_command = |not_found| {
+                        names::find_record(records, KIND_COMMAND, name).map_err(|_| not_found)
+                    };
+                    names::find_record(records, KIND_JOB, name).or_else(find_command)
+                }),
             Command::Adopt(_) | Command::QueueAdopted { .. } => {
                 self.authorize_adoption()?;
                 self.authorize_create(records)

@@ -287,6 +287,9 @@ impl Permissions {
             | Command::Delete { kind, name, .. } => {
                 self.replace_name_with_id(records, &[kind.as_str()], name)?
             }
+            Command::Profile { job, .. } => {
+                self.replace_name_with_id(records, &[KIND_JOB, KIND_COMMAND], job)?
+            }
             Command::Resume { name, spec } => {
                 self.replace_name_with_id(records, &[KIND_JOB, KIND_COMMAND], name)?;
                 if let Some(spec) = spec

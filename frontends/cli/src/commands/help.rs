@@ -46,7 +46,7 @@ const GROUPS: &[CommandGroup] = &[
             ("logs digits", "Print the output of a job"),
             ("metrics digits", "Show the metrics of a job"),
         ],
-        other_commands: "job follow flight queue runs experiments compare lineage download",
+        other_commands: "job follow flight profile queue runs experiments compare lineage download",
         example: "compare first-run second-run",
     },
     CommandGroup {

@@ -58,6 +58,7 @@ mod offered;
 mod packages;
 mod pipeline;
 mod plan;
+mod profile;
 mod queue;
 mod record_lookup;
 mod registry;
@@ -236,6 +237,8 @@ pub enum Command {
     Follow(args::NameArgs),
     /// Show what each rank of a job is doing, and which rank the others wait for.
     Flight(args::FlightArgs),
+    /// Record a few steps of a running job as a trace for Perfetto, and show where the time goes.
+    Profile(profile::ProfileArgs),
     /// Stop a job, an endpoint, a command or anything else. A job saves a checkpoint first.
     Stop(stop::StopArgs),
     /// Resume a stopped or failed job or command from its last checkpoint, even if its cluster is
@@ -488,6 +491,7 @@ pub async fn run(cli: Cli) -> Result<()> {
         Command::Rerun(args) => rerun::rerun(global, &args).await,
         Command::Follow(args) => jobs::watch(global, &args.name).await,
         Command::Flight(args) => flight::show(global, &args).await,
+        Command::Profile(args) => profile::run(global, &args).await,
         Command::Stop(args) => stop::stop(global, &args).await,
         Command::Delete(args) => delete::delete(global, &args).await,
         Command::Tag(args) => tag::tag(global, args).await,

@@ -6,7 +6,7 @@ use std::time::Duration;
 use api::display::{self, truncate};
 use api::protocol::events::{JobEvent, StepMetrics};
 use api::protocol::query::{Condition, Operator, Query};
-use api::records::{Goodput, JobStatus, KIND_JOB, KIND_MODEL, Phase};
+use api::records::{Goodput, GpuUse, JobStatus, KIND_JOB, KIND_MODEL, Phase};
 use api::rules::RuleState;
 use api::tracking::{KIND_EXPERIMENT, KIND_LOGGED_MODEL, KIND_RUN};
 use api::{WorkloadSpec, format_count, now_ms};
@@ -221,6 +221,7 @@ fn render_stats(run: &Run, step: Option<&StepMetrics>) -> Html {
     let failures = collect_incidents(status).len();
     html! {
         @if let WorkloadSpec::Job(job) = spec { (render_progress(status, step, job.stop.max_steps)) }
+        @if let Some(gpu) = step.map_or(&status.gpu, |step| &step.gpu) { (render_gpu_use(gpu)) }
         (stat_tile("Time", duration, &status.started_ms.map_or("not started".to_owned(), |started_ms| format!("started after {}", format_duration(started_ms.saturating_sub(run.created_ms))))))
         (stat_tile("Restarts", status.restarts, &format!("{} on its timeline", format_count(failures, "failure"))))
         @if let Some(fraction) = status.goodput.fraction().filter(|_| reports_steps(run)) {
@@ -229,6 +230,15 @@ fn render_stats(run: &Run, step: Option<&StepMetrics>) -> Html {
         @if cost.priced_ms == 0 { (stat_tile("Compute time", format_duration(cost.rank_ms), "the sum over its processes")) }
         @else if status.cost.unpriced_ms() == 0 { (stat_tile("Cost", display::format_money(cost.paid), &format!("for {} of compute time", format_duration(cost.rank_ms)))) }
         @else { (stat_tile("Cost", display::format_money(cost.paid), &format!("{} of compute time has no price", format_duration(status.cost.unpriced_ms())))) }
+    }
+}
+
+fn render_gpu_use(gpu: &GpuUse) -> Html {
+    let [used, total] = [gpu.memory_bytes, gpu.total_memory_bytes].map(display::format_bytes);
+    let share = gpu.peak_fraction.map(|it| format!("{:.0} % of the GPU's peak", it * 100.0));
+    html! {
+        @if let Some(tflops) = gpu.tflops { (stat_tile("TFLOP/s per GPU", format!("{tflops:.1}"), &share.unwrap_or_default())) }
+        (stat_tile("GPU memory", used, &format!("at its peak, of {total}")))
     }
 }
 
@@ -384,6 +394,20 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn gpu_tiles_show_speed_share_and_memory() {
+        let gpu = GpuUse {
+            tflops: Some(412.0),
+            peak_fraction: Some(0.417),
+            memory_bytes: 27 << 30,
+            total_memory_bytes: 140 << 30,
+        };
+        let tiles = render_gpu_use(&gpu).into_string();
+        for text in ["412.0", "42 %", "27.0 GiB", "140.0 GiB"] {
+            assert!(tiles.contains(text), "{tiles}");
+        }
+    }
 
     #[test]
     fn a_rerun_warns_of_what_has_changed() {

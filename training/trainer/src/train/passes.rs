@@ -12,6 +12,7 @@ use data::{Dataset, Microbatch};
 use ops::{Device, FlatBuffer, Mode, StepKey};
 use planner::StageAction;
 
+use super::profiler::Profiler;
 use super::sampler::{Sampler, prepare_validation, wait_for_samples};
 use super::stage::blockwise::{BlockPass, PassGroup};
 use super::stage::{StageHost, StagePasses};
@@ -60,6 +61,7 @@ struct BatchLoader<'a> {
     samples: &'a dyn Dataset,
     sampler: &'a mut Sampler,
     control: &'a ControlSocket,
+    profiler: &'a mut Profiler,
     /// `None` in validation.
     step: Option<u64>,
     /// The time that the device has waited for samples.
@@ -77,6 +79,7 @@ impl BatchLoader<'_> {
     }
 
     fn load(&mut self, work: &MicrobatchWork) -> Result<Microbatch, TrainError> {
+        self.profiler.enter_phase("load data");
         let started_at = Instant::now();
         let device_idle_at = DeviceInstant::now(self.rank_state.device);
         match self.step {
@@ -90,6 +93,7 @@ impl BatchLoader<'_> {
         if device_idle_at.is_reached() {
             *self.wait_seconds += started_at.elapsed().as_secs_f64();
         }
+        self.profiler.enter_phase(if self.step.is_some() { "compute" } else { "validation" });
         Ok(batch)
     }
 }
@@ -275,6 +279,7 @@ impl Trainer {
             samples: &**samples,
             sampler: &mut self.sampler,
             control: &self.control,
+            profiler: &mut self.profiler,
             step,
             wait_seconds: data_wait_seconds,
         };

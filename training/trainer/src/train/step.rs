@@ -49,6 +49,7 @@ impl Trainer {
         let loss = loss_and_accuracy(&sums)[0];
         let norm = norm / target_count;
 
+        self.profiler.enter_phase("update");
         self.recorder.set_tag(format_args!("step {step} update"));
         // Update a copy, because the sample tally must change only together with the state.
         let mut tally = rank_state.progress.samples;
@@ -93,6 +94,7 @@ impl Trainer {
             time,
             memory_bytes: peak_memory_bytes(),
             slowest: self.slowest,
+            gpu: None,
         };
 
         let time = &mut metrics.time;
@@ -101,6 +103,8 @@ impl Trainer {
         time.compute = (time.total - time.data - time.communication - time.checkpoint).max(0.0);
         metrics.samples_per_second = sums[2] / metrics.time.total;
         metrics.tokens_per_second = sums[3] / metrics.time.total;
+        let gpu_meter = self.gpu_meter.as_ref().filter(|_| self.is_rank_zero());
+        metrics.gpu = gpu_meter.map(|meter| Box::new(meter.measure(metrics.tokens_per_second)));
         self.update_enqueued_at = rank_state.device.gpu().map(|_| Instant::now());
         Ok(Some(metrics))
     }
@@ -122,6 +126,7 @@ impl Trainer {
 
         // The device now waits for the last gradients, whose reduction did not overlap with the
         // backward pass.
+        self.profiler.enter_phase("sum the gradients");
         self.recorder.set_tag(format_args!("step {step} reduce"));
         time.communication_total = self.collect_gradients(rank_state)?;
         let reduce_end = DeviceInstant::now(rank_state.device);
@@ -130,10 +135,12 @@ impl Trainer {
         let gradient = &rank_state.update.gradient;
         let blocks =
             BlockSums::new(&rank_state.table, &state.layout, gradient, self.mesh.tensor_size);
+        self.profiler.enter_phase("wait for the losses and the norm");
         let (microbatch_sums, norms) =
             self.download(rank_state.device, pending, blocks.pending_download())?;
         time.communication_total += self.groups.gradient_time().as_secs_f64();
 
+        self.profiler.enter_phase("sum the losses");
         let all_reduce_start = Instant::now();
         let sums = self.reduce_step_sums(&microbatch_sums, &step_samples)?;
         let norm = self.gradient_norm(rank_state, blocks.finish(&norms))?;

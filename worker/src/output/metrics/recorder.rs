@@ -600,11 +600,16 @@ pub(super) fn quote_excerpt(text: &str) -> String {
 }
 
 fn step_values(step: &StepMetrics) -> impl Iterator<Item = (&'static str, f64)> {
+    let gpu = step.gpu.as_deref();
     let optional = [
         ("train:loss", step.loss),
         ("train:accuracy", step.accuracy),
         ("train:learning_rate", step.learning_rate),
         ("train:gradient_norm", step.gradient_norm),
+        ("train:gpu_tflops", gpu.and_then(|gpu| gpu.tflops)),
+        ("train:gpu_peak_percent", gpu.and_then(|gpu| Some(gpu.peak_fraction? * 100.0))),
+        ("train:gpu_memory_bytes", gpu.map(|gpu| gpu.memory_bytes as f64)),
+        ("train:gpu_total_memory_bytes", gpu.map(|gpu| gpu.total_memory_bytes as f64)),
     ];
     let optional = optional.into_iter().filter_map(|(name, value)| Some((name, value?)));
 

@@ -236,7 +236,7 @@ impl TaskHandle {
 
     fn send(&self, order: RankOrder) {
         // Diagnostic requests must not fill the queue, because a rank with a full queue is killed.
-        if matches!(order, RankOrder::Flight { .. })
+        if matches!(order, RankOrder::Flight { .. } | RankOrder::Profile { .. })
             && self.orders.capacity() < ORDER_QUEUE_CAPACITY / 2
         {
             return;

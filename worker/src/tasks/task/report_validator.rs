@@ -170,6 +170,7 @@ impl ReportValidator {
             | RankReport::Progressed
             | RankReport::FittingSizes { .. }
             | RankReport::HardwareError { .. }
+            | RankReport::Profile { .. }
             | RankReport::Finished(_) => {
                 return Err("it sent a report that only its worker may send".into());
             }
@@ -215,5 +216,7 @@ fn sanitize_step_metrics(
     }
 
     metrics.slowest = metrics.slowest.filter(|slowest| is_valid_rank(&slowest.rank));
+    // Only the ranks of a job measure this.
+    metrics.gpu = None;
     validate_step(metrics.step).and(validate_step(metrics.last_step))
 }

@@ -85,6 +85,10 @@ impl ReportReader {
                 RankMessage { report: RankReport::Stacks { threads, missing_reason }, .. } => {
                     self.live_state.stack_response.deliver((threads, missing_reason));
                 }
+                RankMessage { report: RankReport::Profile { request, response }, .. } => {
+                    let task = self.id.clone();
+                    self.ledger.queue_response(&WorkerMessage::Profile { request, task, response });
+                }
                 RankMessage { report: RankReport::Points(_), .. } => {}
                 RankMessage { report: RankReport::TransformProgress(progress), .. }
                     if !progress.is_finished =>
