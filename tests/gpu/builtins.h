@@ -76,6 +76,8 @@ STANDIN_INLINE float fmaf(float a, float b, float c) {
 STANDIN_INLINE double fma(double a, double b, double c) { return __builtin_fma(a, b, c); }
 STANDIN_INLINE float powf(float x, float y) { return __builtin_powf(x, y); }
 STANDIN_INLINE double pow(double x, double y) { return __builtin_pow(x, y); }
+STANDIN_INLINE double sinpi(double x) { return __builtin_sin(3.141592653589793 * x); }
+STANDIN_INLINE double cospi(double x) { return __builtin_cos(3.141592653589793 * x); }
 STANDIN_INLINE float copysignf(float x, float y) { return __builtin_copysignf(x, y); }
 STANDIN_INLINE float rsqrtf(float x) { return 1 / __builtin_sqrt(x); }
 STANDIN_INLINE double rsqrt(double x) { return 1 / __builtin_sqrt(x); }

@@ -237,6 +237,12 @@ static void note_addresses(char* to, const char* from, size_t bytes) {
 
 static char* pointer(CUdeviceptr address) { return reinterpret_cast<char*>(address); }
 
+// Whether the range lies in one piece of pinned memory. A real driver rejects a copy across two.
+static bool is_pinned(const char* start, size_t bytes) {
+    auto piece = pinned.upper_bound(start);
+    return piece != pinned.begin() && (--piece, start + bytes <= piece->first + piece->second);
+}
+
 static CUresult check_host_pointer(Call& call, const void* address) {
     if (call.error || (address && !is_device_address(address))) return call.error;
     return call.refuse(CUDA_ERROR_INVALID_VALUE, text("%p is not memory of the host", address));
@@ -313,6 +319,39 @@ EXPORT CUresult cuMemHostAlloc(void** address, size_t bytes, unsigned flags) {
     return CUDA_SUCCESS;
 }
 
+EXPORT CUresult cuMemHostRegister_v2(void* address, size_t bytes, unsigned flags) {
+    Call call("cuMemHostRegister");
+    if (CUresult error = check_host_pointer(call, address)) return error;
+    if (flags || !bytes) return call.refuse(CUDA_ERROR_INVALID_VALUE, "the flags must be 0, and the size must not");
+    if (setting("STANDIN_NO_REGISTERING", 0)) return CUDA_ERROR_NOT_SUPPORTED;
+    auto start = static_cast<const char*>(address);
+    auto next = pinned.lower_bound(start);
+    if (is_pinned(start, 1) || (next != pinned.end() && next->first < start + bytes))
+        return call.refuse(CUDA_ERROR_INVALID_VALUE, "a part of the memory is pinned already");
+    pinned[start] = bytes;
+    return CUDA_SUCCESS;
+}
+
+EXPORT CUresult cuMemHostUnregister(void* address) {
+    Call call("cuMemHostUnregister");
+    // The caller unmaps the memory even if the GPU has failed.
+    bool was_pinned = pinned.erase(static_cast<const char*>(address));
+    if (call.error) return call.error;
+    if (!was_pinned) return call.refuse(CUDA_ERROR_INVALID_VALUE, "the address is not the start of pinned memory");
+    stall(call);
+    return CUDA_SUCCESS;
+}
+
+// The host sees the bytes only when the stream gets there.
+EXPORT CUresult cuMemcpyDtoHAsync_v2(void* to, CUdeviceptr address, size_t bytes, CUstream stream) {
+    Call call("cuMemcpyDtoHAsync", stream);
+    if (CUresult error = check_host_pointer(call, to)) return error;
+    if (!is_pinned(static_cast<char*>(to), bytes))
+        return call.refuse(CUDA_ERROR_INVALID_VALUE, "the target is not inside of pinned memory");
+    auto run = [=] { is_dry() ? memset(to, 0x3f, bytes) : memcpy(to, pointer(address), bytes); };
+    return submit(call, {"download", "-", {{pointer(address), bytes, false}}, run});
+}
+
 // Pinned memory is read when the stream gets there. The driver may wait before it copies any other, so that is refused.
 EXPORT CUresult cuMemcpyHtoDAsync_v2(CUdeviceptr address, const void* source, size_t bytes, CUstream stream) {
     Call call("cuMemcpyHtoDAsync", stream);
@@ -320,9 +359,7 @@ EXPORT CUresult cuMemcpyHtoDAsync_v2(CUdeviceptr address, const void* source, si
     if (!bytes) return CUDA_SUCCESS;
     char* to = pointer(address);
     auto from = static_cast<const char*>(source);
-    auto page = pinned.upper_bound(from);
-    if (page == pinned.begin() || (--page, from + bytes > page->first + page->second))
-        return call.refuse(CUDA_ERROR_INVALID_VALUE, "the source is not inside of pinned memory");
+    if (!is_pinned(from, bytes)) return call.refuse(CUDA_ERROR_INVALID_VALUE, "the source is not inside of pinned memory");
     auto run = [=] {
         if (!is_dry()) memcpy(to, from, bytes);
     };

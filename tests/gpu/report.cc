@@ -50,7 +50,7 @@ void trace(const char* kind, const std::string& name, CUcontext gpu, CUstream st
            uint64_t operations) {
     static const int file = open_trace();
     if (file < 0) return;
-    char lane = !stream ? '-' : stream->has_priority ? '1' : '0';
+    char lane = !stream ? '-' : stream->lane;
     dprintf(file, "%s\t%s\t%d\t%c\t%lu\t%lu\t%lu\n", kind, name.c_str(), gpu->number, lane, bytes, operations,
             gpu->live_bytes);
 }

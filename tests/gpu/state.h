@@ -38,7 +38,8 @@ struct CUstream_st {
     CUcontext gpu;
     // Its place in a clock.
     size_t id;
-    bool has_priority;
+    // Its name in the trace: 0 for the default priority, 1 for a higher one, 2 for a lower one.
+    char lane;
     // What the next piece of work comes after.
     standin::Clock clock;
     std::vector<std::function<void()>> queue;

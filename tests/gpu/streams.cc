@@ -152,7 +152,7 @@ EXPORT CUresult cuStreamCreateWithPriority(CUstream* created, unsigned flags, in
     CUstream stream = *created = new CUstream_st;
     stream->gpu = call.gpu;
     stream->id = streams.size();
-    stream->has_priority = priority < 0;
+    stream->lane = priority < 0 ? '1' : priority > 0 ? '2' : '0';
     streams.push_back(stream);
     std::thread(serve, stream).detach();
     return CUDA_SUCCESS;

@@ -3,12 +3,13 @@
 use std::fmt;
 use std::marker::PhantomData;
 use std::ops::Range;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 
 use cudarc::driver::sys as cu;
 
 use crate::error::{Error, unwrap_or_raise};
 use crate::gpu::{Gpu, driver};
+use crate::stream::Event;
 
 /// A type that a GPU buffer can hold.
 pub trait Element: bytemuck::Pod + fmt::Debug + Send + Sync {
@@ -40,11 +41,21 @@ struct DeviceAllocation {
     gpu: Gpu,
     /// Zero for an empty allocation.
     address: u64,
+    /// The end of a download that may still be reading the memory.
+    download: Mutex<Option<Arc<Event>>>,
+}
+
+impl DeviceAllocation {
+    /// Makes later computation wait until no download reads the memory. Does not block the host.
+    fn wait_for_download(&self) -> Result<(), Error> {
+        let download = self.download.lock().unwrap_or_else(PoisonError::into_inner).take();
+        download.map_or(Ok(()), |event| self.gpu.compute_stream().try_wait_for_event(&event))
+    }
 }
 
 impl Drop for DeviceAllocation {
     fn drop(&mut self) {
-        if self.address != 0 {
+        if self.address != 0 && self.wait_for_download().is_ok() {
             // SAFETY: the memory is freed once, after all enqueued work. If the GPU has failed, the
             // next call reports it.
             let _ = unsafe {
@@ -75,7 +86,11 @@ impl Gpu {
         }
 
         Buffer {
-            allocation: Arc::new(DeviceAllocation { gpu: self, address }),
+            allocation: Arc::new(DeviceAllocation {
+                gpu: self,
+                address,
+                download: Mutex::default(),
+            }),
             start: 0,
             len,
             element: PhantomData,
@@ -154,9 +169,25 @@ impl<T: Element> Buffer<T> {
             .then(|| Self { len: self.len + next.len, ..self.clone() })
     }
 
-    /// Returns whether no other buffer shares the allocation, so that a kernel may modify it.
+    /// Returns whether no other buffer shares the allocation, so that a kernel may modify it. If
+    /// so, later computation waits for a download of the allocation that is still running.
     pub fn is_unique(&self) -> bool {
-        Arc::strong_count(&self.allocation) == 1
+        let is_unique = Arc::strong_count(&self.allocation) == 1;
+        if is_unique {
+            self.wait_for_download();
+        }
+        is_unique
+    }
+
+    /// Keeps the allocation from being modified or freed before `download_end`. Downloads share one
+    /// stream, so the latest event covers all of them.
+    pub(crate) fn protect_until(&self, download_end: Arc<Event>) {
+        *self.allocation.download.lock().unwrap_or_else(PoisonError::into_inner) =
+            Some(download_end);
+    }
+
+    pub(crate) fn wait_for_download(&self) {
+        unwrap_or_raise(self.allocation.wait_for_download());
     }
 
     /// Copies the elements into a new allocation.
@@ -174,6 +205,12 @@ impl<T: Element> Buffer<T> {
     /// Waits for all enqueued computation, and copies the elements to the host.
     pub fn read(&self) -> Vec<T> {
         let mut values = vec![T::zeroed(); self.len];
+        self.read_into(&mut values);
+        values
+    }
+
+    pub(crate) fn read_into(&self, values: &mut [T]) {
+        assert_eq!(self.len, values.len(), "the buffer fills the values");
         if !self.is_empty() {
             self.gpu().wait();
             let destination = values.as_mut_ptr().cast();
@@ -182,7 +219,6 @@ impl<T: Element> Buffer<T> {
                 driver!(self.gpu(), cuMemcpyDtoH_v2(destination, self.address(), self.byte_len()))
             });
         }
-        values
     }
 }
 

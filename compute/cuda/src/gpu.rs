@@ -12,6 +12,7 @@ use crate::buffer::Buffer;
 use crate::error::{Error, unwrap_or_raise};
 use crate::functions::RawHandle;
 use crate::library::{CUDA_13, Libraries, VOLTA, install_advice, no_gpu_error};
+use crate::pinned::PinnedPool;
 use crate::stream::{Event, Stream};
 use crate::trace::Trace;
 
@@ -51,6 +52,7 @@ pub(crate) struct GpuState {
     streams: [RawHandle<cu::CUstream_st>; 2],
     pub modules: Mutex<LoadedModules>,
     pub staging: Mutex<StagingPool>,
+    pub pinned: Mutex<PinnedPool>,
     pub precision: Mutex<Precision>,
     pub blas: Mutex<Option<CublasContext>>,
     pub trace: Mutex<Option<Trace>>,
@@ -221,6 +223,7 @@ impl Gpu {
             streams: [create_stream(0)?, create_stream(-1)?],
             modules: Mutex::default(),
             staging: Mutex::default(),
+            pinned: Mutex::default(),
             precision: Mutex::default(),
             blas: Mutex::default(),
             trace: Mutex::default(),

@@ -1,6 +1,6 @@
 //! Bindings to NVIDIA's driver, NVRTC and cuBLAS. The libraries are loaded at run time, not linked.
 //!
-//! A [`Gpu`] has two streams: one for compute, and one for communication with other GPUs. Calls
+//! A [`Gpu`] has streams for compute, for communication with other GPUs, and for downloads. Calls
 //! only enqueue work. The host blocks in [`Buffer::read`] and [`Gpu::wait`].
 //!
 //! **Failures unwind.** Opening a GPU returns an [`Error`] on failure, but later failures,
@@ -19,6 +19,7 @@ mod gpu;
 mod kernel;
 mod kernel_validation;
 pub mod library;
+mod pinned;
 mod search;
 mod source;
 mod staging;
@@ -34,6 +35,7 @@ pub use gpu::{Gpu, GpuProperties, MemoryUse, Precision};
 pub use kernel::{Argument, Grid};
 pub use kernel_validation::RejectedKernel;
 pub use library::Libraries;
+pub use pinned::{Download, PinnedMemory};
 pub use source::Source;
 pub use stream::{Event, Stream};
 pub use trace::{Span, Work};

@@ -15,30 +15,25 @@ const PAGE_BYTES: usize = 4 << 20;
 const MAX_PAGES: usize = 256;
 
 impl StagingPool {
-    /// Returns a page with at least `bytes` free.
-    fn page_with_space(&mut self, gpu: Gpu, bytes: usize) -> &mut PinnedPage {
-        if self.pages.last().is_none_or(|page| page.used_bytes + bytes > PAGE_BYTES) {
-            let is_reusable =
-                |page: &PinnedPage| page.last_upload.as_ref().is_none_or(Event::is_done);
-            if self.pages.len() == MAX_PAGES && !is_reusable(&self.pages[0]) {
-                gpu.wait();
-            }
-
-            let mut start = null_mut();
-            if self.pages.first().is_some_and(is_reusable) {
-                start = self.pages.remove(0).start.0;
-            } else {
-                // SAFETY: the driver writes only to `start`. The memory is never freed.
-                unwrap_or_raise(unsafe { driver!(gpu, cuMemHostAlloc(&mut start, PAGE_BYTES, 0)) });
-            }
-            self.pages.push(PinnedPage {
-                start: RawHandle(start),
-                used_bytes: 0,
-                last_upload: None,
-            });
+    /// Removes a page with at least `bytes` free. The caller puts it back after its upload.
+    fn take_page(&mut self, gpu: Gpu, bytes: usize) -> PinnedPage {
+        if let Some(page) = self.pages.pop_if(|page| page.used_bytes + bytes <= PAGE_BYTES) {
+            return page;
         }
 
-        self.pages.last_mut().expect("there is one, as just ensured")
+        let is_reusable = |page: &PinnedPage| page.last_upload.as_ref().is_none_or(Event::is_done);
+        if self.pages.len() >= MAX_PAGES && !is_reusable(&self.pages[0]) {
+            gpu.wait();
+        }
+
+        let mut start = null_mut();
+        if self.pages.first().is_some_and(is_reusable) {
+            start = self.pages.remove(0).start.0;
+        } else {
+            // SAFETY: the driver writes only to `start`. The memory is never freed.
+            unwrap_or_raise(unsafe { driver!(gpu, cuMemHostAlloc(&mut start, PAGE_BYTES, 0)) });
+        }
+        PinnedPage { start: RawHandle(start), used_bytes: 0, last_upload: None }
     }
 }
 
@@ -60,10 +55,12 @@ impl<T: Element> Buffer<T> {
         assert_eq!(self.len(), values.len(), "the values fill the buffer");
         let gpu = self.gpu();
         let stream = self.gpu().compute_stream();
-        let mut staging = gpu.0.staging.lock().unwrap_or_else(PoisonError::into_inner);
+        let lock_staging = || gpu.0.staging.lock().unwrap_or_else(PoisonError::into_inner);
+        self.wait_for_download();
 
         for (index, bytes) in bytemuck::cast_slice::<T, u8>(values).chunks(PAGE_BYTES).enumerate() {
-            let page = staging.page_with_space(gpu, bytes.len());
+            // The pool stays unlocked during the copy, so that several threads can upload at once.
+            let mut page = lock_staging().take_page(gpu, bytes.len());
             let destination = self.address() + (index * PAGE_BYTES) as u64;
             // SAFETY: the page has enough space, and nothing else uses this range until
             // `last_upload` completes.
@@ -78,6 +75,7 @@ impl<T: Element> Buffer<T> {
             // Keep the next upload 256-byte aligned.
             page.used_bytes += bytes.len().next_multiple_of(256);
             page.last_upload = Some(stream.record_event());
+            lock_staging().pages.push(page);
         }
     }
 }

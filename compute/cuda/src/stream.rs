@@ -7,11 +7,11 @@ use std::time::Duration;
 use cudarc::driver::sys as cu;
 
 use crate::buffer::{Buffer, Element};
-use crate::error::unwrap_or_raise;
+use crate::error::{Error, unwrap_or_raise};
 use crate::functions::RawHandle;
 use crate::gpu::{Gpu, driver};
 
-/// A GPU's compute stream or communication stream.
+/// One of a GPU's streams.
 ///
 /// Allocations and frees are ordered on [`Gpu::compute_stream`]. The communication stream must
 /// therefore wait for the compute stream before it uses a buffer, and the buffer must stay alive
@@ -59,10 +59,12 @@ impl Stream {
 
     /// Makes all later work on this stream wait for `event`, without blocking the host.
     pub fn wait_for_event(self, event: &Event) {
+        unwrap_or_raise(self.try_wait_for_event(event));
+    }
+
+    pub(crate) fn try_wait_for_event(self, event: &Event) -> Result<(), Error> {
         // SAFETY: the stream is valid, and the event has been recorded.
-        unwrap_or_raise(unsafe {
-            driver!(self.gpu, cuStreamWaitEvent(self.handle.0, event.handle.0, 0))
-        });
+        unsafe { driver!(self.gpu, cuStreamWaitEvent(self.handle.0, event.handle.0, 0)) }
     }
 
     /// Blocks the host until all enqueued work has finished.

@@ -6,6 +6,7 @@
 mod calls;
 mod kernels;
 mod matmul;
+mod pinned;
 mod settings;
 mod streams;
 mod tensor_cores;

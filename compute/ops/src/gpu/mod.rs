@@ -13,6 +13,7 @@ mod fast_attention;
 mod flat;
 pub(crate) mod group_norm;
 pub(crate) mod linear;
+pub mod loading;
 pub(crate) mod low_rank;
 mod memory;
 pub(crate) mod norm;

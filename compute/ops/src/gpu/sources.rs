@@ -16,6 +16,7 @@ pub const SOURCES: &[&cuda::Source] = &[
     &convolution::SOURCE,
     &group_norm::SOURCE,
     &pooling::SOURCE,
+    &super::loading::SOURCE,
     &linear::SOURCE[0],
     &linear::SOURCE[1],
     &sums::SOURCE,
