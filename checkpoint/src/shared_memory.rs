@@ -28,8 +28,8 @@ use store::{Store, StoreError, keys, nonce, with_retries};
 
 const MAX_CONCURRENT_READS: usize = 16;
 
-/// A part of a tensor and its location in shared memory. This comes from user code and must be
-/// validated.
+/// A part of a tensor and its location in memory that user code or a GPU has filled. It may come
+/// from user code, so it must be validated.
 #[derive(Clone, Debug, Deserialize)]
 pub struct SharedMemoryPiece {
     name: String,
@@ -39,6 +39,13 @@ pub struct SharedMemoryPiece {
     /// The byte offset in shared memory.
     #[serde(rename = "at")]
     offset: usize,
+}
+
+impl SharedMemoryPiece {
+    /// Describes the part of a tensor that starts at byte `offset`.
+    pub fn new(name: String, dtype: Dtype, shape: Vec<u64>, slice: Slice, offset: usize) -> Self {
+        Self { name, dtype, shape, slice, offset }
+    }
 }
 
 /// Returns each piece's byte range. Pieces must be ordered and disjoint, so that their total cannot
@@ -69,6 +76,25 @@ fn byte_ranges(
         spans.push(*offset..end);
     }
     Ok(spans)
+}
+
+/// Stages the pieces where they lie in `memory`.
+pub(crate) fn stage_in_place(
+    pieces: &[SharedMemoryPiece],
+    memory: Bytes,
+    with_checksums: bool,
+) -> Result<StagedShard, FormatError> {
+    let spans = byte_ranges(pieces, memory.len())?;
+    let mut tensor_pieces = Vec::with_capacity(pieces.len());
+    for (piece, span) in pieces.iter().zip(&spans) {
+        let name = piece.name.as_str();
+        let dtype = piece.dtype;
+        let data = &memory[span.clone()];
+        let shape = piece.shape.clone();
+        let slice = piece.slice.clone();
+        tensor_pieces.push(TensorPiece { name, dtype, shape, slice, data });
+    }
+    StagedShard::in_place(&tensor_pieces, &spans, memory.clone(), with_checksums)
 }
 
 /// Fills `memory` with parts of a checkpoint's tensors. Does CPU-heavy work between awaits, so run
@@ -137,17 +163,7 @@ impl SharedMemoryShard {
         writer_id: &str,
         metrics: BTreeMap<String, f64>,
     ) -> Result<Self, FormatError> {
-        let spans = byte_ranges(pieces, memory.len())?;
-        let mut tensor_pieces = Vec::with_capacity(pieces.len());
-        for (piece, span) in pieces.iter().zip(&spans) {
-            let name = piece.name.as_str();
-            let dtype = piece.dtype;
-            let data = &memory[span.clone()];
-            let shape = piece.shape.clone();
-            let slice = piece.slice.clone();
-            tensor_pieces.push(TensorPiece { name, dtype, shape, slice, data });
-        }
-        let staged = StagedShard::in_place(&tensor_pieces, &spans, memory.clone())?;
+        let staged = stage_in_place(pieces, memory, true)?;
 
         // The id comes from user code and becomes part of object keys, so reduce it to 16
         // hexadecimal digits.

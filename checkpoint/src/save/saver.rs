@@ -28,6 +28,7 @@ use crate::save::incremental::PreviousCheckpoint;
 use crate::save::priority::lower_priority;
 use crate::save::staging::{self, MAX_ARENAS, StagedShard};
 use crate::save::write::{write_manifest, write_shard};
+use crate::shared_memory::{SharedMemoryPiece, stage_in_place};
 use store::upload::{UploadContent, write_chunks, write_object};
 use store::{Store, StoreError, keys, local, nonce};
 
@@ -322,21 +323,57 @@ impl CheckpointSaver {
         step: Step,
         pieces: &[TensorPiece<'_>],
     ) -> Result<Duration, SaveError> {
+        let started_at = Instant::now();
+        let arena = self.wait_for_arena(step)?;
+        let wait_time = started_at.elapsed();
+
+        let staged = StagedShard::copy(pieces, arena, self.writes_checksums())?;
+        self.write_in_background(step, std::future::ready(Ok(staged)));
+        Ok(wait_time)
+    }
+
+    /// Stages pieces that are still being copied, as from a GPU. One of the saver's threads calls
+    /// `wait_for_copy`, and writes the shard straight from the memory that it returns. If it fails,
+    /// nothing is written.
+    pub fn stage_when_copied<M: AsRef<[u8]> + Send + 'static>(
+        &mut self,
+        step: Step,
+        pieces: Vec<SharedMemoryPiece>,
+        wait_for_copy: impl FnOnce() -> Result<M, SaveError> + Send + 'static,
+    ) -> Result<(), SaveError> {
+        self.wait_for_arena(step)?;
+        let with_checksums = self.writes_checksums();
+        self.write_in_background(step, async move {
+            let memory = tokio::task::spawn_blocking(wait_for_copy).await;
+            let memory = memory.map_err(|error| SaveError::Background(error.to_string()))??;
+            Ok(stage_in_place(&pieces, Bytes::from_owner(memory), with_checksums)?)
+        });
+        Ok(())
+    }
+
+    /// Compressed shards cannot be read partially, so they need no tile checksums.
+    fn writes_checksums(&self) -> bool {
+        self.options.compression == Compression::None
+    }
+
+    /// Waits until `step` may be staged, and returns a free arena, which may be empty.
+    fn wait_for_arena(&self, step: Step) -> Result<BytesMut, SaveError> {
         self.shared.take_error()?;
         if let Some(last) = self.last_staged.filter(|last| step <= *last) {
             return Err(SaveError::StepOrder { step: step.0, last: last.0 });
         }
 
-        let started_at = Instant::now();
-        let arena = self.shared.wait(|state| {
+        self.shared.wait(|state| {
             let is_free = !state.is_reserving && state.shards.running.len() < MAX_ARENAS;
             is_free.then(|| state.arenas.pop().unwrap_or_default())
-        })?;
-        let wait_time = started_at.elapsed();
+        })
+    }
 
-        // Compressed shards cannot be read partially, so they need no tile checksums.
-        let with_checksums = self.options.compression == Compression::None;
-        let mut staged = StagedShard::copy(pieces, arena, with_checksums)?;
+    fn write_in_background(
+        &mut self,
+        step: Step,
+        staged: impl Future<Output = Result<StagedShard, SaveError>> + Send + 'static,
+    ) {
         self.last_staged = Some(step);
 
         let store = self.store.clone();
@@ -346,6 +383,7 @@ impl CheckpointSaver {
         let cancelled = self.cancelled.clone();
         let handoff = chain_handoff(&mut self.previous_pieces);
         self.spawn_task(step, |state| &mut state.shards, async move {
+            let mut staged = staged.await?;
             let (previous_pieces, successor) = await_handoff(handoff).await;
             let reusable_pieces = previous_pieces.as_ref();
             let result = write_shard(
@@ -371,7 +409,6 @@ impl CheckpointSaver {
             shared.update(|state| state.arenas.push(staged.into_arena()));
             result
         });
-        Ok(wait_time)
     }
 
     /// Returns the shards written since the last call, in step order.
@@ -481,9 +518,7 @@ impl CheckpointSaver {
                     path: entry.name.clone(),
                     problem: "its elements are missing".into(),
                 };
-                let chunk = Bytes::copy_from_slice(bytemuck::cast_slice(
-                    &values.ok_or_else(missing_error)?,
-                ));
+                let chunk = Bytes::from_owner(TensorBytes(values.ok_or_else(missing_error)?));
                 hasher.borrow_mut().update(&chunk);
                 Ok(chunk)
             });
@@ -559,6 +594,15 @@ impl Drop for CheckpointSaver {
         for runtime in self.runtimes.drain(..) {
             runtime.shutdown_background();
         }
+    }
+}
+
+/// Lets a tensor be uploaded without a copy.
+struct TensorBytes(Vec<f32>);
+
+impl AsRef<[u8]> for TensorBytes {
+    fn as_ref(&self) -> &[u8] {
+        bytemuck::cast_slice(&self.0)
     }
 }
 

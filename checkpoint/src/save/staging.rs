@@ -94,17 +94,19 @@ impl StagedShard {
         Ok(Self { header: header.into(), arena: arena.freeze(), tensors: entries, spans })
     }
 
-    /// Stages pieces that already lie at `spans` of `arena`, without copying. The file ends with a
-    /// [`ChecksumTrailer`].
+    /// Stages pieces that already lie at `spans` of `arena`, without copying. If `with_checksums`,
+    /// the file ends with a [`ChecksumTrailer`].
     pub fn in_place(
         pieces: &[TensorPiece<'_>],
         spans: &[Range<usize>],
         arena: Bytes,
+        with_checksums: bool,
     ) -> Result<Self, FormatError> {
         let (order, mut entries): (Vec<usize>, Vec<TensorEntry>) =
             format::sorted_entries(pieces)?.into_iter().unzip();
         let spans: Vec<Range<usize>> = order.iter().map(|index| spans[*index].clone()).collect();
-        for (entry, span) in entries.iter_mut().zip(&spans).filter(|(_, span)| !span.is_empty()) {
+        let placed_entries = entries.iter_mut().zip(&spans);
+        for (entry, span) in placed_entries.filter(|(_, span)| with_checksums && !span.is_empty()) {
             let tilings = tiles::choose_tilings(&entry.stored_slice().length, entry.dtype.bytes());
             entry.tilings =
                 tilings.into_iter().map(|tile| TileChecksums { tile, crc32c: 0 }).collect();

@@ -11,8 +11,8 @@ use api::config::StoreSection;
 use api::job::Compression;
 use api::{Generation, Step};
 use checkpoint::{
-    CheckpointReader, CheckpointSaver, Manifest, RestoreError, SaveError, StoredCheckpoint,
-    TensorRef,
+    CheckpointReader, CheckpointSaver, Dtype, Manifest, RestoreError, SaveError, SharedMemoryPiece,
+    Slice, StoredCheckpoint, TensorRef,
 };
 use store::{Store, StoreError, keys};
 
@@ -467,5 +467,42 @@ fn invalid_uri_gives_a_clear_error() {
         let error = Store::open(&StoreSection::default(), uri).expect_err("refused");
         assert!(error.to_string().contains(expected_message), "{uri}: {error}");
         assert!(!error.is_retryable());
+    }
+}
+
+#[test]
+fn a_shard_is_written_only_from_a_finished_copy() {
+    let state = TrainingState::new(1, 4000);
+    let mut pieces = Vec::new();
+    let mut memory: Vec<u8> = Vec::new();
+    for (name, shape, values) in &state.0 {
+        let shape = Vec::from_iter(shape.iter().map(|extent| *extent as u64));
+        let slice = Slice::whole(&shape);
+        pieces.push(SharedMemoryPiece::new(name.clone(), Dtype::F32, shape, slice, memory.len()));
+        memory.extend_from_slice(bytemuck::cast_slice(values));
+    }
+
+    for compression in [Compression::None, Compression::Zstd] {
+        let dir = tempfile::tempdir().expect("a folder");
+        let store = folder_store(dir.path());
+        let mut saver =
+            CheckpointSaver::with_store(store.clone(), saver_options(0, 1, compression))
+                .expect("up");
+
+        let failure = SaveError::Background("the GPU has failed".into());
+        let failed_copy = Err::<Vec<u8>, _>(failure.clone());
+        saver.stage_when_copied(Step(1), pieces.clone(), || failed_copy).expect("staged");
+        assert_eq!(saver.wait_shard(Step(1)).err(), Some(failure));
+        assert!(!dir.path().join(keys::checkpoints(&job_name())).exists());
+
+        let (finish_copy, copy) = std::sync::mpsc::channel();
+        let wait_for_copy = move || Ok(copy.recv().expect("sent"));
+        saver.stage_when_copied(Step(2), pieces.clone(), wait_for_copy).expect("it does not wait");
+        finish_copy.send(memory.clone()).expect("the saver waits");
+
+        let shard = saver.wait_shard(Step(2)).expect("written");
+        saver.commit(Step(2), vec![shard], crate::support::manifest_info());
+        let record = saver.wait_committed(Step(2)).expect("committed");
+        assert_eq!(restore(&store, &record, &state).expect("restores"), state);
     }
 }

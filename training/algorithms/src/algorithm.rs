@@ -8,14 +8,16 @@ use std::sync::Arc;
 use api_job::JobSpec;
 use api_job::data_report::ChannelReport;
 use api_job::schema::{AlgorithmSchema, HyperparameterValue};
+use cuda::Buffer;
 use learners::Learner;
-use ops::Device;
+use ops::{Device, FlatBuffer};
 
 use crate::base::BaseModel;
 use crate::block::Model;
 use crate::descriptor::ModelDescriptor;
 use crate::error::AlgorithmError;
 use crate::export::ExportedModel;
+use crate::init::initialize_on_gpu;
 use crate::parameters::ParamEntry;
 use crate::request::{InferenceRequest, InferenceResponse, RequestError};
 use crate::sizes::TransformerSizes;
@@ -176,19 +178,66 @@ impl NetworkProblem {
         tensor_rank: usize,
         range: Range<usize>,
     ) -> Result<Vec<f32>, AlgorithmError> {
-        let name = &entry.spec.name;
-        let values = match &self.base {
-            // A new LoRA adapter is not in the base model, so it gets fresh initial values.
-            Some(base) if !name.starts_with(ADAPTER_PREFIX) || base.contains(name) => {
-                base.read_shard_range(entry, tensor_rank, range)?
-            }
-            _ => entry.initial_range(seed, tensor_rank, range),
+        let values = match self.base_with(entry) {
+            Some(base) => base.read_shard_range(entry, tensor_rank, range)?,
+            None => entry.initial_range(seed, tensor_rank, range),
         };
+        self.report_load_progress();
+        Ok(values)
+    }
 
+    /// Writes [`Self::initial_range`] to `out`, without holding it in host memory.
+    ///
+    /// # Errors
+    /// Fails if the base model's weights cannot be read.
+    pub fn write_initial_range(
+        &self,
+        entry: &ParamEntry,
+        seed: u64,
+        tensor_rank: usize,
+        range: Range<usize>,
+        out: &Buffer,
+    ) -> Result<(), AlgorithmError> {
+        match self.base_with(entry) {
+            Some(base) => base.upload_shard_range(entry, tensor_rank, range, out)?,
+            None => {
+                initialize_on_gpu(seed, &entry.spec, &entry.element_runs(tensor_rank, range), out);
+            }
+        }
+        self.report_load_progress();
+        Ok(())
+    }
+
+    /// Returns a range of a frozen parameter's shard on `device`, in f32.
+    ///
+    /// # Errors
+    /// Fails if the base model's weights cannot be read.
+    pub fn frozen_range(
+        &self,
+        entry: &ParamEntry,
+        tensor_rank: usize,
+        range: Range<usize>,
+        device: &Device,
+    ) -> Result<FlatBuffer, AlgorithmError> {
+        // The seed of 0 is unused, because frozen weights are read from the base model.
+        let Some(gpu) = device.gpu() else {
+            return Ok(self.initial_range(entry, 0, tensor_rank, range)?.into());
+        };
+        let values: Buffer = gpu.alloc_uninit(range.len());
+        self.write_initial_range(entry, 0, tensor_rank, range, &values)?;
+        Ok(values.into())
+    }
+
+    /// Returns the base model if it supplies a parameter. A new LoRA adapter gets fresh values.
+    fn base_with(&self, entry: &ParamEntry) -> Option<&BaseModel> {
+        let name = &entry.spec.name;
+        self.base.as_ref().filter(|base| !name.starts_with(ADAPTER_PREFIX) || base.contains(name))
+    }
+
+    fn report_load_progress(&self) {
         if let Some(on_progress) = &self.on_load_progress {
             on_progress();
         }
-        Ok(values)
     }
 }
 

@@ -16,7 +16,10 @@ use std::path::Path;
 use std::sync::Arc;
 
 use api_job::weight_index::{INDEX_FILE, WeightIndex};
+use cuda::Buffer;
 use data::StreamedFiles;
+use inference::Matrix;
+use ops::gpu::loading::place_block;
 
 use self::checksums::{VerifiedFile, hash_shards, hash_single_file};
 use self::files::ModelFolder;
@@ -24,6 +27,7 @@ use self::reader::VerifiedReader;
 use crate::block::ParamSpec;
 use crate::descriptor::ModelDescriptor;
 use crate::error::AlgorithmError;
+use crate::loading_pool::{load_all, loading_threads};
 use crate::parameters::{ParamEntry, relative_overlap};
 use crate::weights::{
     BlockRead, SINGLE_FILE, TensorHeader, TensorLocation, matrix_shape, read_header, shards,
@@ -31,8 +35,10 @@ use crate::weights::{
 
 /// The input channel for the base model: a folder with the weights and `model.json`.
 pub const BASE_CHANNEL: &str = "model";
-/// The approximate size of the blocks in which a whole tensor is scanned.
-const SCAN_BLOCK_ELEMENTS: usize = 4 << 20;
+/// The approximate size of the blocks that threads read and decode, small enough for their caches.
+const MIN_BLOCK_ELEMENTS: usize = 1 << 20;
+/// Neighbouring blocks both fetch the window between them, so a block spans several.
+const BLOCK_ELEMENTS_PER_WINDOW_BYTE: usize = 4;
 
 /// A model from which training starts.
 pub struct BaseModel {
@@ -114,37 +120,50 @@ impl BaseModel {
         tensor_rank: usize,
         range: Range<usize>,
     ) -> Result<Vec<f32>, AlgorithmError> {
-        let spec = &entry.spec;
-        assert!(spec.shape.len() <= 2, "a base model has only vectors and matrices");
-        let tensor = self.find_tensor(&spec.name)?;
-        let [height, width] = matrix_shape(spec);
-
+        let tensor = self.find_tensor(&entry.spec.name)?;
         let mut values: Vec<f32> = Vec::new();
-        let mut offset = 0;
-        for (dimension, slice) in entry.slices(tensor_rank) {
-            let slices_columns = dimension + 1 == spec.shape.len();
-            let (rows, columns) =
-                if slices_columns { (0..height, slice) } else { (slice, 0..width) };
-            let row_len = columns.len();
-            let overlap = relative_overlap(&range, offset, rows.len() * row_len);
-            offset += rows.len() * row_len;
-            if overlap.is_empty() {
-                continue;
-            }
-
-            // Read whole rows of the slice, then trim the first and the last.
-            let first_row = rows.start + overlap.start / row_len;
-            let end_row = rows.start + overlap.end.div_ceil(row_len);
-            let mut block = tensor.read_block(spec, first_row..end_row, columns)?;
-            block.drain(..overlap.start % row_len);
-            block.truncate(overlap.len());
-            if overlap.len() == range.len() {
+        for part in shard_parts(entry, tensor_rank, &range) {
+            let mut block = tensor.read_block(&entry.spec, part.rows, part.columns)?;
+            block.drain(..part.skipped);
+            block.truncate(part.target.len());
+            if part.target.len() == range.len() {
                 return Ok(block);
             }
             values.reserve_exact(range.len() - values.len());
             values.append(&mut block);
         }
         Ok(values)
+    }
+
+    /// Writes [`Self::read_shard_range`] to `out`. All cores read, verify, decode and upload blocks
+    /// in the file's order, and the GPU moves each to its place.
+    pub(crate) fn upload_shard_range(
+        &self,
+        entry: &ParamEntry,
+        tensor_rank: usize,
+        range: Range<usize>,
+        out: &Buffer,
+    ) -> Result<(), AlgorithmError> {
+        let tensor = self.find_tensor(&entry.spec.name)?;
+        for part in shard_parts(entry, tensor_rank, &range) {
+            let out = out.view(part.target);
+            let stride = part.columns.len();
+            let blocks = tensor.split_into_blocks(part.rows.clone(), part.columns.clone());
+            load_all(&blocks, |(rows, columns)| {
+                let values = tensor.read_block(&entry.spec, rows.clone(), columns.clone())?;
+                let first =
+                    (rows.start - part.rows.start) * stride + columns.start - part.columns.start;
+                place_block(
+                    &out,
+                    &values,
+                    columns.len(),
+                    stride,
+                    first as i64 - part.skipped as i64,
+                );
+                Ok::<_, AlgorithmError>(())
+            })?;
+        }
+        Ok(())
     }
 
     /// Reads a whole parameter in file order. Calls `visit` with each block's rows, columns and
@@ -156,15 +175,13 @@ impl BaseModel {
     ) -> Result<(), AlgorithmError> {
         let tensor = self.find_tensor(&spec.name)?;
         let [height, width] = matrix_shape(spec);
-        let by_columns = tensor.location.header.is_stored_by_columns();
-        let (line_count, line_len) = if by_columns { (width, height) } else { (height, width) };
-
-        let lines_per_block = SCAN_BLOCK_ELEMENTS.div_ceil(line_len.max(1));
-        for start in (0..line_count).step_by(lines_per_block) {
-            let lines = start..line_count.min(start + lines_per_block);
-            let (rows, columns) = if by_columns { (0..height, lines) } else { (lines, 0..width) };
-            let values = tensor.read_block(spec, rows.clone(), columns.clone())?;
-            visit(rows, columns, &values);
+        for blocks in tensor.split_into_blocks(0..height, 0..width).chunks(loading_threads()) {
+            let decoded = load_all(blocks, |(rows, columns)| {
+                tensor.read_block(spec, rows.clone(), columns.clone())
+            })?;
+            for ((rows, columns), values) in blocks.iter().cloned().zip(decoded) {
+                visit(rows, columns, &values);
+            }
         }
         Ok(())
     }
@@ -185,6 +202,43 @@ impl BaseModel {
         let missing = || AlgorithmError::weights(format!("tensor `{name}` is missing"));
         self.tensors.get(name).ok_or_else(missing)
     }
+}
+
+/// The whole rows of one of a rank's slices that cover a part of a range of its shard.
+struct ShardPart {
+    rows: Range<usize>,
+    columns: Range<usize>,
+    /// The elements of the first row that come before the range.
+    skipped: usize,
+    /// The part's place within the range.
+    target: Range<usize>,
+}
+
+/// Finds the parts of the tensor that hold a range of a rank's shard, in flat buffer order.
+fn shard_parts(entry: &ParamEntry, tensor_rank: usize, range: &Range<usize>) -> Vec<ShardPart> {
+    let spec = &entry.spec;
+    assert!(spec.shape.len() <= 2, "a base model has only vectors and matrices");
+    let [height, width] = matrix_shape(spec);
+
+    let mut parts = Vec::new();
+    let mut offset = 0;
+    for (dimension, slice) in entry.slices(tensor_rank) {
+        let slices_columns = dimension + 1 == spec.shape.len();
+        let (rows, columns) = if slices_columns { (0..height, slice) } else { (slice, 0..width) };
+        let row_len = columns.len();
+        let overlap = relative_overlap(range, offset, rows.len() * row_len);
+        if !overlap.is_empty() {
+            parts.push(ShardPart {
+                rows: rows.start + overlap.start / row_len
+                    ..rows.start + overlap.end.div_ceil(row_len),
+                columns,
+                skipped: overlap.start % row_len,
+                target: offset + overlap.start - range.start..offset + overlap.end - range.start,
+            });
+        }
+        offset += rows.len() * row_len;
+    }
+    parts
 }
 
 /// Reads the index of the model at `path`. Returns `None` if the model is not sharded.
@@ -210,6 +264,26 @@ impl BaseTensor {
         let tensor_range = &self.location.range;
         assert!(range.end <= tensor_range.len(), "the tensor has the bytes {range:?}");
         tensor_range.start + range.start..tensor_range.start + range.end
+    }
+
+    /// Splits rows and columns into blocks that follow each other in the file.
+    fn split_into_blocks(
+        &self,
+        rows: Range<usize>,
+        columns: Range<usize>,
+    ) -> Vec<(Range<usize>, Range<usize>)> {
+        let by_columns = self.location.header.is_stored_by_columns();
+        let (lines, line) = if by_columns { (columns, rows) } else { (rows, columns) };
+        let window_bytes = self.file.source.window_bytes();
+        let elements = MIN_BLOCK_ELEMENTS.max(BLOCK_ELEMENTS_PER_WINDOW_BYTE * window_bytes);
+        let block_lines =
+            elements.div_ceil(line.len().max(1)).next_multiple_of(Matrix::PANEL_WIDTH);
+
+        let block = |start: usize| {
+            let lines = start..lines.end.min(start + block_lines);
+            if by_columns { (line.clone(), lines) } else { (lines, line.clone()) }
+        };
+        lines.clone().step_by(block_lines).map(block).collect()
     }
 
     fn read_block(

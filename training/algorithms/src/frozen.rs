@@ -41,14 +41,11 @@ impl FrozenWeights {
 
         for key in keys_to_load {
             let entry = &table.entries[key.0];
-            // The seed of 0 is unused, because frozen weights are read from the base model.
-            let mut values = FlatBuffer::from(
-                entry.to_tensor(problem.initial_values(entry, 0, tensor_rank)?.into()),
-            );
+            let values = problem.frozen_range(entry, tensor_rank, 0..entry.range.len(), device)?;
+            let mut values = FlatBuffer::from(entry.to_tensor(values));
             if device.uses_bf16() && entry.spec.shape.len() > 1 {
                 values = values.round_to_bf16(device);
             }
-            values.move_to(device);
             self.tensors.insert(key, values.into_tensor());
         }
         Ok(())

@@ -4,45 +4,77 @@
 use std::f64::consts::TAU;
 use std::ops::Range;
 
-use crate::block::{Init, ParamSpec};
+use cuda::Buffer;
+use ops::gpu::loading::{self, Distribution};
 use ops::random;
+use rayon::prelude::*;
+
+use crate::block::{Init, ParamSpec};
 
 /// Each uniform sample takes two of the generator's 32-bit words.
 const WORDS_PER_SAMPLE: u128 = 2;
+/// Values that one thread generates at a time.
+const CHUNK_LEN: usize = 1 << 14;
+const RNG_DOMAIN: &str = "cohort initial values";
 
 /// Returns a parameter's initial values in `ranges`, concatenated. The RNG is ChaCha8, keyed by the
 /// BLAKE3 hash of the seed and name, and can seek to any element. Normal samples use Box–Muller in
 /// `f64` with `libm`, whose results are identical on every machine.
 pub(crate) fn initial_values(seed: u64, spec: &ParamSpec, ranges: &[Range<usize>]) -> Vec<f32> {
-    let mut values = Vec::with_capacity(ranges.iter().map(Range::len).sum());
-    let parts: [&[u8]; 2] = [&seed.to_le_bytes(), spec.name.as_bytes()];
-    let mut rng = random::derive_rng("cohort initial values", &parts);
+    let mut values = vec![0.0; ranges.iter().map(Range::len).sum()];
+    let rng = random::derive_rng(RNG_DOMAIN, &[&seed.to_le_bytes(), spec.name.as_bytes()]);
 
+    let mut chunks = Vec::new();
+    let mut rest = &mut values[..];
     for range in ranges {
-        let new_len = values.len() + range.len();
+        let run = rest.split_off_mut(..range.len()).expect("the lengths add up");
+        chunks.extend(range.clone().step_by(CHUNK_LEN).zip(run.chunks_mut(CHUNK_LEN)));
+    }
+
+    chunks.into_par_iter().for_each(|(start, chunk)| {
+        let mut rng = rng.clone();
         match spec.init {
-            Init::Zeros => values.resize(new_len, 0.0),
-            Init::Ones => values.resize(new_len, 1.0),
+            Init::Zeros => {}
+            Init::Ones => chunk.fill(1.0),
             Init::Uniform { bound } => {
-                rng.set_word_pos(range.start as u128 * WORDS_PER_SAMPLE);
+                rng.set_word_pos(start as u128 * WORDS_PER_SAMPLE);
                 let sample = || (2.0 * random::sample_unit_interval(&mut rng) - 1.0) as f32 * bound;
-                values.resize_with(new_len, sample);
+                chunk.fill_with(sample);
             }
             Init::Normal { std } => {
                 // Two uniform samples give two values, so start at an even element.
-                let skipped = range.start % 2;
-                rng.set_word_pos((range.start - skipped) as u128 * WORDS_PER_SAMPLE);
+                let skipped = start % 2;
+                rng.set_word_pos((start - skipped) as u128 * WORDS_PER_SAMPLE);
                 let pairs = std::iter::repeat_with(|| {
                     let radius = (-2.0 * libm::log(random::sample_unit_interval(&mut rng))).sqrt();
                     let angle = TAU * random::sample_unit_interval(&mut rng);
                     [radius * libm::cos(angle), radius * libm::sin(angle)]
                 });
-                let samples = pairs.flatten().skip(skipped).take(range.len());
-                values.extend(samples.map(|normal| (normal * f64::from(std)) as f32));
+                for (value, normal) in chunk.iter_mut().zip(pairs.flatten().skip(skipped)) {
+                    *value = (normal * f64::from(std)) as f32;
+                }
             }
         }
-    }
+    });
     values
+}
+
+/// Generates [`initial_values`] on a GPU. It has its own logarithm and sine in `f64`, so a normal
+/// value can differ from the CPU's in its last bit. It is the same in whichever range it lies.
+pub(crate) fn initialize_on_gpu(
+    seed: u64,
+    spec: &ParamSpec,
+    ranges: &[Range<usize>],
+    out: &Buffer,
+) {
+    let distribution = match spec.init {
+        Init::Zeros => return loading::fill_values(out, 0.0),
+        Init::Ones => return loading::fill_values(out, 1.0),
+        Init::Uniform { bound } => Distribution::Uniform(bound),
+        Init::Normal { std } => Distribution::Normal(std),
+    };
+    let rng = random::derive_rng(RNG_DOMAIN, &[&seed.to_le_bytes(), spec.name.as_bytes()]);
+    loading::sample_values(out, rng.get_seed(), ranges, distribution);
 }
 
 #[cfg(test)]
@@ -71,6 +103,34 @@ mod tests {
         let mean = samples.iter().map(|&x| f64::from(x)).sum::<f64>() / 1e5;
         let variance = samples.iter().map(|&x| f64::from(x).powi(2)).sum::<f64>() / 1e5;
         assert!(mean.abs() < 0.02 && (variance - 4.0).abs() < 0.06, "{mean} {variance}");
+    }
+
+    #[test]
+    fn chunks_continue_the_sequence() {
+        let seam = CHUNK_LEN - 3..CHUNK_LEN + 3;
+        for init in [Init::Uniform { bound: 0.5 }, Init::Normal { std: 2.0 }] {
+            let spec = ParamSpec::vector("w".into(), 2 * CHUNK_LEN, init);
+            let values = |range| initial_values(7, &spec, &[range]);
+            assert_eq!(values(0..2 * CHUNK_LEN)[seam.clone()], values(seam.clone()));
+        }
+    }
+
+    #[test]
+    fn a_gpu_generates_the_values_of_the_cpu() {
+        let gpu = cuda::testing::mock_gpu();
+        let ranges = [0..1, 3..1030, 1031..1040, (1 << 40) + 5..(1 << 40) + 30];
+        for init in
+            [Init::Zeros, Init::Ones, Init::Uniform { bound: 0.5 }, Init::Normal { std: 2.0 }]
+        {
+            let spec = ParamSpec::vector("w".into(), 1 << 41, init);
+            let expected = initial_values(7, &spec, &ranges);
+            let out = gpu.alloc_uninit(expected.len());
+            initialize_on_gpu(7, &spec, &ranges, &out);
+
+            for (actual, expected) in out.read().into_iter().zip(expected) {
+                assert!(actual.to_bits().abs_diff(expected.to_bits()) <= 1, "{actual} {expected}");
+            }
+        }
     }
 
     #[test]

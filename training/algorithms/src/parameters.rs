@@ -115,6 +115,15 @@ impl ParamEntry {
         tensor_rank: usize,
         range: Range<usize>,
     ) -> Vec<f32> {
+        initial_values(seed, &self.spec, &self.element_runs(tensor_rank, range))
+    }
+
+    /// Returns the ranges of the flattened full tensor that make up a range of a rank's shard.
+    pub(crate) fn element_runs(
+        &self,
+        tensor_rank: usize,
+        range: Range<usize>,
+    ) -> Vec<Range<usize>> {
         let mut runs = Vec::new();
         let mut offset = 0;
         for run in self.element_ranges(tensor_rank) {
@@ -124,7 +133,7 @@ impl ParamEntry {
                 runs.push(run.start + overlap.start..run.start + overlap.end);
             }
         }
-        initial_values(seed, &self.spec, &runs)
+        runs
     }
 }
 

@@ -69,6 +69,7 @@ pub fn open_task_with_cache(
         folder: "datasets".into(),
         own_lanes: None,
         prints_progress: true,
+        threads: None,
         on_progress: Arc::new(|| ()),
     });
 
@@ -256,6 +257,10 @@ impl<'a> ChannelOpener<'a> {
         };
 
         let mut files = self.open_files(request, listing, Streaming::Always)?;
+        if let Some(preparation) = &mut files.preparation {
+            // Hashing needs little memory, and the GPU waits for it.
+            preparation.threads = Some(algorithms::loading_threads());
+        }
         if !is_in_place {
             files.backup = BaseBackup::create_if_needed(self.spec, &files);
         }

@@ -17,7 +17,7 @@ use api::protocol::session::RankReport;
 use api::samples::SampleTally;
 use api::{JobSpec, Rank, Step};
 use checkpoint::{
-    CheckpointSaver, Manifest, ManifestInfo, SaverOptions, ShardEntry, partition_tensors,
+    CheckpointSaver, Manifest, ManifestInfo, SaveError, SaverOptions, ShardEntry, partition_tensors,
 };
 use collective::{Communicator, Protocol, ReduceOp};
 use store::Store;
@@ -109,7 +109,11 @@ impl Checkpointer {
     pub fn reserve(&mut self, table: &ParamTable, state: &TrainState) -> Result<(), TrainError> {
         let local_tensors = self.tensors_to_write(state.tensors(table));
         let elements: usize = local_tensors.iter().map(|tensor| tensor.range.len()).sum();
-        self.saver()?.reserve(elements * size_of::<f32>());
+        let bytes = elements * size_of::<f32>();
+        match state.values.gpu() {
+            Some(gpu) => gpu.reserve_pinned_memory(bytes),
+            None => self.saver()?.reserve(bytes),
+        }
         Ok(())
     }
 
@@ -128,7 +132,8 @@ impl Checkpointer {
         self.when_behind == WhenBehind::Skip && self.pending.is_some()
     }
 
-    /// Copies the state into memory, to be written in the background.
+    /// Copies the state into memory, to be written in the background. On a GPU, the copy runs in
+    /// the background too.
     ///
     /// At most one checkpoint is pending, so this first waits for the previous shard, and reports a
     /// long wait. A step that is already saved is skipped.
@@ -166,7 +171,14 @@ impl Checkpointer {
         self.info.samples = Some(metadata.samples);
         let local_tensors = self.tensors_to_write(state.tensors(table));
         let saver = self.saver()?;
-        state.with_pieces(&local_tensors, |pieces| saver.stage_pieces(step, pieces))?;
+        if let Some(gpu) = state.values.gpu() {
+            let (pieces, download) = state.start_download(gpu, local_tensors);
+            let to_save_error = |error: cuda::Error| SaveError::Background(error.to_string());
+            saver
+                .stage_when_copied(step, pieces, move || download.wait().map_err(to_save_error))?;
+        } else {
+            state.with_pieces(&local_tensors, |pieces| saver.stage_pieces(step, pieces))?;
+        }
         self.pending = Some(PendingCheckpoint { step, local_shard: None });
         Ok(())
     }
@@ -226,7 +238,7 @@ impl Checkpointer {
 
             let waited = started_at.elapsed();
             if should_abandon(waited) {
-                return Err(checkpoint::SaveError::Abandoned.into());
+                return Err(SaveError::Abandoned.into());
             }
             std::thread::sleep((waited / 20).clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL));
         }
@@ -335,7 +347,7 @@ fn abandon_condition(control: ControlSocket) -> impl Fn(Duration) -> bool + Send
 }
 
 fn saver_closed_error() -> TrainError {
-    checkpoint::SaveError::Background("the saver of this generation has been closed".into()).into()
+    SaveError::Background("the saver of this generation has been closed".into()).into()
 }
 
 fn shard_entry_error(error: std::io::Error) -> TrainError {

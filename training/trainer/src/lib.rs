@@ -23,6 +23,7 @@ mod recovery;
 mod scan;
 mod self_test;
 mod settings;
+mod startup;
 mod state;
 #[cfg(test)]
 mod testing;

@@ -27,7 +27,7 @@ use crate::recovery::member::{GangMember, final_flight_log};
 use crate::recovery::membership::Membership;
 use crate::recovery::rank_state::{RankState, TrainProgress};
 use crate::train::optimizer::Optimizer;
-use crate::{device, settings};
+use crate::{device, settings, startup};
 
 /// The assignment is written before the rank starts, so this timeout matters only on a slow host.
 const ASSIGNMENT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -97,6 +97,7 @@ fn run(
         store::access_scope::restrict_process(*access_scope);
     }
 
+    startup::begin();
     let spec = &assignment.spec;
     let flight_recorder =
         FlightRecorder::new(assignment.generation, assignment.rank, assignment.world_size);
@@ -110,6 +111,19 @@ fn run(
     let tcp = tcp_options(&data)?;
     let device = device::open(spec.resources.device, assignment.local_rank)?;
     configure_device(device, spec.resources.precision)?;
+
+    let nccl = device::open_nccl(&spec.resources, &device)?;
+    if nccl.is_some() && tcp.tls.is_some() && !data.address.is_loopback() {
+        return Err(TrainError::Job(
+            "GPUs exchange tensors over NCCL, which cannot encrypt them: set worker.plaintext_data = true \
+             in cluster.toml if you trust the network, or use one rank".into()));
+    }
+    startup::end_phase("GPU");
+
+    let store_config = store;
+    let store = Store::open(&store_config, &store_config.uri).map_err(SaveError::from)?;
+    let training =
+        load_kernels_during(device, || open_task(control, &assignment, &store_config, &store))?;
     if let Some(rejected_kernel) =
         device.gpu().and_then(|gpu| gpu.rejected_kernels().into_iter().next())
     {
@@ -118,18 +132,8 @@ fn run(
         );
         control.report(&RankReport::Warning { text })?;
     }
-
-    let nccl = device::open_nccl(&spec.resources, &device)?;
-    if nccl.is_some() && tcp.tls.is_some() && !data.address.is_loopback() {
-        return Err(TrainError::Job(
-            "GPUs exchange tensors over NCCL, which cannot encrypt them: set worker.plaintext_data = true \
-             in cluster.toml if you trust the network, or use one rank".into()));
-    }
     let fingerprint = device::job_fingerprint(spec, &device);
 
-    let store_config = store;
-    let store = Store::open(&store_config, &store_config.uri).map_err(SaveError::from)?;
-    let training = open_task(control, &assignment, &store_config, &store)?;
     let channel_reports = training.reports();
     // A spare is a standby process that waits to replace a lost rank.
     if assignment.rank.0 == 0 && !assignment.spare {
@@ -223,6 +227,7 @@ fn open_task(
         folder,
         own_lanes: Some(own_lanes(assignment)),
         prints_progress: assignment.rank.0 == 0 && !assignment.spare,
+        threads: None,
         on_progress: on_progress.clone(),
     });
     let opener = ChannelOpener {
@@ -283,8 +288,7 @@ fn catch_gpu_failure<T>(work: impl FnOnce() -> Result<T, TrainError>) -> Result<
     cuda::catch(work)?
 }
 
-/// Sets the matmul precision. A GPU also loads and verifies its kernels now, because loading
-/// synchronizes the whole device and could later deadlock with an exchange.
+/// Sets the matmul precision.
 fn configure_device(device: Device, precision: Precision) -> Result<(), cuda::Error> {
     let Device::Gpu(gpu) = device else {
         if precision == Precision::Bf16 {
@@ -296,7 +300,27 @@ fn configure_device(device: Device, precision: Precision) -> Result<(), cuda::Er
     let precision = device::cuda_precision(precision);
     gpu.properties().check_precision(precision)?;
     gpu.set_precision(precision);
-    ops::gpu::load_kernels(gpu)
+    Ok(())
+}
+
+/// Loads and verifies a GPU's kernels while `open` reads the data. They cannot wait until their
+/// first use, because loading synchronizes the whole device and could deadlock with an exchange.
+fn load_kernels_during(
+    device: Device,
+    open: impl FnOnce() -> Result<TrainingTask, TrainError>,
+) -> Result<TrainingTask, TrainError> {
+    let Device::Gpu(gpu) = device else { return open() };
+    let started_at = Instant::now();
+    std::thread::scope(|scope| {
+        let loader = scope.spawn(|| ops::gpu::load_kernels(gpu).map(|()| started_at.elapsed()));
+        let task = open();
+        let open_time = started_at.elapsed();
+        let load_time = loader.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
+
+        startup::end_phase("preparing");
+        startup::add_concurrent(&[("kernels", load_time), ("data and base model", open_time)]);
+        task
+    })
 }
 
 fn protocol_error(message: &str) -> TrainError {

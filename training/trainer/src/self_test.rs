@@ -86,9 +86,17 @@ fn is_hardware_error(error: &cuda::Error) -> bool {
     GPU_HARDWARE_ERRORS.iter().any(|name| text.contains(&format!("CUDA_ERROR_{name}")))
 }
 
-/// Tests one small kernel file (the others take seconds to compile) and a matrix product in each
-/// precision.
+/// Tests a kernel and cuBLAS at the same time, because both are slow to load and a job is waiting.
 fn test_gpu_arithmetic(gpu: Gpu) -> Result<(), String> {
+    std::thread::scope(|scope| {
+        let kernel_test = scope.spawn(|| test_gpu_kernel(gpu));
+        let products = test_gpu_products(gpu);
+        kernel_test.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)).and(products)
+    })
+}
+
+/// Tests one small kernel file. The others take seconds to compile.
+fn test_gpu_kernel(gpu: Gpu) -> Result<(), String> {
     let multiples =
         |factor: usize| (0..GPU_ELEMENTS).map(|index| (factor * index) as f32).collect::<Vec<_>>();
     let mut sum = FlatBuffer::from(gpu.upload(&multiples(3)));
@@ -98,7 +106,11 @@ fn test_gpu_arithmetic(gpu: Gpu) -> Result<(), String> {
             "a sum of two buffers differs from the CPU's: it computes incorrect results".into()
         );
     }
+    Ok(())
+}
 
+/// Tests a matrix product in each precision.
+fn test_gpu_products(gpu: Gpu) -> Result<(), String> {
     for (precision, name) in
         PRECISIONS.into_iter().filter(|it| gpu.properties().check_precision(it.0).is_ok())
     {

@@ -7,8 +7,11 @@ use std::ops::Range;
 use algorithms::{ParamEntry, ParamTable};
 use api::{Rank, Step};
 use bytemuck::{cast_slice, cast_slice_mut};
-use checkpoint::{CheckpointReader, Dtype, PieceTarget, ReadOptions, Slice, TensorPiece};
-use ops::FlatBuffer;
+use checkpoint::{
+    CheckpointReader, Dtype, PieceTarget, ReadOptions, SharedMemoryPiece, Slice, TensorPiece,
+};
+use cuda::{Download, Gpu};
+use ops::{Device, FlatBuffer};
 
 use crate::error::TrainError;
 use crate::parallel::{ParamSlice, StateLayout};
@@ -34,30 +37,41 @@ const BUFFER_NAMES: [&str; 3] = ["model", "optimizer.m", "optimizer.v"];
 impl TrainState {
     /// Creates an all-zero state in host memory.
     pub fn zeroed(layout: StateLayout, optimizer: &Optimizer) -> Self {
+        Self::zeroed_on(&Device::Cpu, layout, optimizer)
+    }
+
+    /// Creates an all-zero state on `device`.
+    pub fn zeroed_on(device: &Device, layout: StateLayout, optimizer: &Optimizer) -> Self {
         let len = layout.len();
-        let values = vec![0.0; len].into();
-        let optimizer = optimizer.initial_state(len);
+        let values = FlatBuffer::zeros(len, device);
+        let optimizer = optimizer.initial_state(len, device);
         Self { step: Step(0), layout, values, optimizer }
     }
 
-    /// Creates the initial state of a new job.
+    /// Creates the initial state of a new job. A network's is created on the rank's device.
     ///
     /// # Errors
     /// If the weights to start from cannot be read.
     pub fn initial(layout: StateLayout, rank_state: &RankState) -> Result<Self, TrainError> {
-        let mut state = Self::zeroed(layout.clone(), &rank_state.optimizer);
         if let Some(learner) = rank_state.learner() {
+            let mut state = Self::zeroed(layout, &rank_state.optimizer);
             learner.initialize_state(state.values.host_slice_mut())?;
             return Ok(state);
         }
 
+        let mut state = Self::zeroed_on(&rank_state.device, layout.clone(), &rank_state.optimizer);
+        let seed = rank_state.spec.seed;
+        let tensor_rank = layout.tensor_rank as usize;
+        let problem = rank_state.problem();
         for param in layout.param_slices(&rank_state.table) {
-            let seed = rank_state.spec.seed;
-            let tensor_rank = layout.tensor_rank as usize;
-            let problem = rank_state.problem();
-            let values =
-                problem.initial_range(param.entry, seed, tensor_rank, param.param_range)?;
-            state.values.host_slice_mut()[param.local_range].copy_from_slice(&values);
+            let ParamSlice { entry, param_range, local_range } = param;
+            if let Some(values) = state.values.gpu_buffer() {
+                let out = values.view(local_range);
+                problem.write_initial_range(entry, seed, tensor_rank, param_range, &out)?;
+            } else {
+                let values = problem.initial_range(entry, seed, tensor_rank, param_range)?;
+                state.values.host_slice_mut()[local_range].copy_from_slice(&values);
+            }
         }
         Ok(state)
     }
@@ -105,14 +119,14 @@ impl TrainState {
         tensors
     }
 
-    /// Calls `save` with host-memory views of `tensors`, a subset of [`TrainState::tensors`].
+    /// Calls `save` with views of `tensors`, a subset of [`TrainState::tensors`].
     pub fn with_pieces<R>(
         &self,
         tensors: &[SavedTensor],
         save: impl FnOnce(&[TensorPiece<'_>]) -> R,
     ) -> R {
         let view = |tensor: &SavedTensor| self.buffers()[tensor.buffer].view(tensor.range.clone());
-        let views: Vec<FlatBuffer> = tensors.iter().map(view).map(FlatBuffer::into_host).collect();
+        let views: Vec<FlatBuffer> = tensors.iter().map(view).collect();
         let values: Vec<_> = views.iter().map(FlatBuffer::read).collect();
 
         let pieces = tensors.iter().zip(&values).map(|(tensor, values)| TensorPiece {
@@ -123,6 +137,24 @@ impl TrainState {
             data: cast_slice(values),
         });
         save(&pieces.collect::<Vec<_>>())
+    }
+
+    /// Starts to copy `tensors` from `gpu` to the host, and returns where each will be. Training
+    /// can continue at once: only the next update waits for the copy.
+    pub fn start_download(
+        &self,
+        gpu: Gpu,
+        tensors: Vec<SavedTensor>,
+    ) -> (Vec<SharedMemoryPiece>, Download) {
+        let mut pieces = Vec::with_capacity(tensors.len());
+        let mut views = Vec::with_capacity(tensors.len());
+        let mut offset = 0;
+        for SavedTensor { name, shape, slice, buffer, range, .. } in tensors {
+            pieces.push(SharedMemoryPiece::new(name, Dtype::F32, shape, slice, offset));
+            offset += range.len() * size_of::<f32>();
+            views.push(self.buffers()[buffer].view(range).into_gpu_buffer(gpu));
+        }
+        (pieces, gpu.start_download(&views))
     }
 
     /// Loads the state from a checkpoint, verifying all checksums. The checkpoint may have been
@@ -137,30 +169,57 @@ impl TrainState {
         reader: &mut CheckpointReader,
         rank: Rank,
     ) -> Result<(), TrainError> {
-        let step = reader.manifest().step;
         let tensors = self.tensors(table);
         let is_whole = self.layout.len() == table.len && table.is_unsharded();
+        let partial_read = (!is_whole).then(|| ReadOptions::for_rank(rank));
 
-        let mut remaining = self.buffers_mut().map(FlatBuffer::host_slice_mut);
+        if let Some(gpu) = self.values.gpu() {
+            // Later checkpoints reuse this memory, if they have the same size.
+            let bytes = self.buffers().map(|buffer| buffer.len() * size_of::<f32>());
+            let mut memory = gpu.pinned_memory(bytes.iter().sum());
+            let (values, moments) = memory.as_mut().split_at_mut(bytes[0]);
+            let (m, v) = moments.split_at_mut(bytes[1]);
+            Self::read_tensors(reader, &tensors, [values, m, v], partial_read)?;
+
+            let mut start = 0;
+            for (buffer, len) in self.buffers_mut().into_iter().zip(bytes) {
+                // Free the old buffer first, because both may not fit.
+                drop(std::mem::take(buffer));
+                *buffer = memory.upload::<f32>(start..start + len).into();
+                start += len;
+            }
+        } else {
+            let buffers = self.buffers_mut().map(|buffer| cast_slice_mut(buffer.host_slice_mut()));
+            Self::read_tensors(reader, &tensors, buffers, partial_read)?;
+        }
+
+        self.step = reader.manifest().step;
+        Ok(())
+    }
+
+    /// Reads `tensors` into the bytes of the state's buffers. Without `partial_read`, they must be
+    /// the whole checkpoint.
+    fn read_tensors(
+        reader: &mut CheckpointReader,
+        tensors: &[SavedTensor],
+        mut remaining: [&mut [u8]; 3],
+        partial_read: Option<ReadOptions>,
+    ) -> Result<(), TrainError> {
         let mut targets: Vec<PieceTarget<'_>> = Vec::with_capacity(tensors.len());
-        for SavedTensor { name, shape, slice, buffer, range, .. } in &tensors {
-            let (destination, rest) =
-                std::mem::take(&mut remaining[*buffer]).split_at_mut(range.len());
+        for SavedTensor { name, shape, slice, buffer, range, .. } in tensors {
+            let bytes = range.len() * size_of::<f32>();
+            let (out, rest) = std::mem::take(&mut remaining[*buffer]).split_at_mut(bytes);
             remaining[*buffer] = rest;
             let shape = shape.clone();
             let slice = slice.clone();
-            let out = cast_slice_mut(destination);
             targets.push(PieceTarget { name, dtype: Dtype::F32, shape, slice, out });
         }
 
-        let result = if is_whole {
-            reader.read_all(&mut targets)
-        } else {
-            reader.read(&mut targets, &ReadOptions::for_rank(rank)).map(drop)
+        let result = match partial_read {
+            Some(options) => reader.read(&mut targets, &options).map(drop),
+            None => reader.read_all(&mut targets),
         };
-        result.map_err(|error| TrainError::restore(step, error))?;
-        self.step = step;
-        Ok(())
+        result.map_err(|error| TrainError::restore(reader.manifest().step, error))
     }
 }
 

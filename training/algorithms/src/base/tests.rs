@@ -92,6 +92,7 @@ fn a_range_equals_that_part_of_the_shard() {
     let folder = folder_with_descriptor();
     fs::write(folder.path().join(SINGLE_FILE), weights.single_file().unwrap()).unwrap();
     let base = BaseModel::open(folder.path(), None).unwrap();
+    let gpu = cuda::testing::mock_gpu();
 
     for spec in [fused, table] {
         let full_tensor = weights.read_values(&spec).unwrap();
@@ -106,7 +107,56 @@ fn a_range_equals_that_part_of_the_shard() {
                     assert_eq!(values, shard[start..end]);
                 }
             }
+
+            for range in
+                [0..shard.len(), 3..shard.len() - 5, shard.len() / 2 + 1..shard.len(), 9..9]
+            {
+                let out = gpu.alloc_uninit(range.len());
+                base.upload_shard_range(entry, 1, range.clone(), &out).unwrap();
+                assert_eq!(out.read(), shard[range]);
+            }
         }
+    }
+}
+
+#[test]
+fn threads_upload_a_large_matrix_in_blocks_and_notice_damage() {
+    let [rows, columns] = [1030, 1050];
+    let weight = |row: usize, column: usize| ((row * 7 + column) % 251) as f32;
+    let by_columns = (0..columns).flat_map(|column| (0..rows).map(move |row| weight(row, column)));
+    let bytes = WeightFormat::Bf16.encode(&Vec::from_iter(by_columns)).unwrap();
+
+    let spec = param_spec("w", &[rows, columns]);
+    let packing = MatrixPacking::new(rows, &[(WeightFormat::Bf16, columns)], false);
+    let packed_folder = folder_with_descriptor();
+    let mut file = fs::File::create(packed_folder.path().join(SINGLE_FILE)).unwrap();
+    let write_result = write_packed(None, vec![(&spec, Some(packing))], &mut file, |_| {
+        let matrix = Matrix::from_rows(WeightFormat::Bf16, [columns, rows], &bytes).unwrap();
+        Ok(TensorContent::Matrices(vec![matrix]))
+    });
+    write_result.unwrap();
+    let plain_folder = folder_with_descriptor();
+    let entry = write_plain_model(plain_folder.path(), &[rows, columns]);
+
+    let range = 5..rows * columns - 3;
+    let packed_values = range.clone().map(|index| weight(index / columns, index % columns));
+    let plain_values = range.clone().map(|index| (index % 251) as f32);
+    let out = cuda::testing::mock_gpu().alloc_uninit(range.len());
+    for (folder, expected) in [
+        (packed_folder, Vec::from_iter(packed_values)),
+        (plain_folder, Vec::from_iter(plain_values)),
+    ] {
+        let base = BaseModel::open(folder.path(), None).unwrap();
+        assert_eq!(base.tensors["w"].split_into_blocks(0..rows, 0..columns).len(), 2);
+        base.upload_shard_range(&entry, 0, range.clone(), &out).unwrap();
+        assert!(out.read() == expected);
+
+        let path = folder.path().join(SINGLE_FILE);
+        let mut content = fs::read(&path).unwrap();
+        *content.last_mut().unwrap() ^= 1;
+        fs::write(path, content).unwrap();
+        let error = base.upload_shard_range(&entry, 0, range.clone(), &out).unwrap_err();
+        assert!(error.to_string().contains("have changed during the job"), "{error}");
     }
 }
 

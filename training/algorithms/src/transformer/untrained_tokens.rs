@@ -5,7 +5,9 @@
 //! likely makes the others just as likely.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::iter::StepBy;
 use std::ops::Range;
+use std::slice;
 
 use data::{TextTokenizer, TokenDataset};
 
@@ -85,7 +87,7 @@ fn count_similar_tokens(
         kept_tokens.map(|token| (token, Vec::new())).collect();
     scan_output_layer(model, base, |token, _, weights| {
         if let Some(kept) = kept_weights.get_mut(&(token as u32)) {
-            kept.extend_from_slice(weights);
+            kept.extend(weights);
         }
     })?;
 
@@ -102,7 +104,7 @@ fn count_similar_tokens(
         for (target, distances) in target_weights.iter().zip(&mut squared_distances) {
             // The layer may be padded beyond the tokenizer's vocabulary.
             let Some(distance) = distances.get_mut(token) else { return };
-            for (a, b) in target.iter().skip(inputs.start).zip(weights) {
+            for (a, b) in target.iter().skip(inputs.start).zip(weights.clone()) {
                 if *distance > max_squared_distance {
                     break;
                 }
@@ -124,11 +126,11 @@ fn count_similar_tokens(
 }
 
 /// Calls `visit` with a token, a range of the layer's inputs, and the token's weights for them. Each
-/// token's ranges arrive in order.
+/// token's ranges arrive in order. The weights are not copied, because few of them are looked at.
 fn scan_output_layer(
     model: &TransformerConfig,
     base: &BaseModel,
-    mut visit: impl FnMut(usize, Range<usize>, &[f32]),
+    mut visit: impl FnMut(usize, Range<usize>, StepBy<slice::Iter<'_, f32>>),
 ) -> Result<(), AlgorithmError> {
     let params = model.architecture.head_params();
     let spec = params.last().expect("the head has a matrix");
@@ -137,12 +139,11 @@ fn scan_output_layer(
         let width = columns.len();
         if model.architecture.tied {
             for (token, weights) in rows.zip(values.chunks(width)) {
-                visit(token, columns.clone(), weights);
+                visit(token, columns.clone(), weights.iter().step_by(1));
             }
         } else {
             for (offset, token) in columns.enumerate() {
-                let weights = Vec::from_iter(values[offset..].iter().step_by(width).copied());
-                visit(token, rows.clone(), &weights);
+                visit(token, rows.clone(), values[offset..].iter().step_by(width));
             }
         }
     })

@@ -110,44 +110,66 @@ impl<'a> BlockRead<'a> {
         let mut values = vec![0.0_f32; self.outputs.len() * self.inputs.len()];
         for piece in &self.pieces {
             let bytes = read(piece.bytes.clone())?;
-            let decoded = if self.header.packing.is_some() {
-                Matrix::new(piece.format, [piece.outputs.len(), piece.inputs.len()], bytes)
-                    .map_err(|error| tensor_error(self.spec)(format!("is damaged: {error}")))?
-                    .to_f32_vec()
+            let by_outputs = [piece.inputs.len(), 1];
+            let (decoded, strides) = if self.header.packing.is_none() {
+                (piece.format.decode(&bytes), by_outputs)
+            } else if !piece.format.is_quantised() {
+                // A panel of floats has the weights of all its outputs for one input after another.
+                (piece.format.decode(&bytes), [1, Matrix::PANEL_WIDTH])
             } else {
-                piece.format.decode(&bytes)
+                let panel =
+                    Matrix::new(piece.format, [piece.outputs.len(), piece.inputs.len()], bytes)
+                        .map_err(|error| tensor_error(self.spec)(format!("is damaged: {error}")))?;
+                (panel.to_f32_vec(), by_outputs)
             };
-            self.copy_overlap(piece, &decoded, &mut values);
+            self.copy_overlap(piece, &decoded, strides, &mut values);
         }
 
-        match values.iter().find(|value| !value.is_finite()) {
-            Some(non_finite) => Err(tensor_error(self.spec)(format!("contains {non_finite}"))),
-            None => Ok(values),
+        // Without an early exit, this loop is vectorized.
+        if values.iter().fold(true, |all_finite, value| all_finite & value.is_finite()) {
+            return Ok(values);
         }
+        let non_finite = values.into_iter().find(|value| !value.is_finite()).unwrap_or(f32::NAN);
+        Err(tensor_error(self.spec)(format!("contains {non_finite}")))
     }
 
-    /// Copies the part of a decoded piece that lies in the block.
-    fn copy_overlap(&self, piece: &Piece, decoded: &[f32], values: &mut [f32]) {
+    /// Copies the part of a decoded piece that lies in the block. The strides are the distances in
+    /// `decoded` between two outputs and between two inputs.
+    fn copy_overlap(
+        &self,
+        piece: &Piece,
+        decoded: &[f32],
+        [output_stride, input_stride]: [usize; 2],
+        values: &mut [f32],
+    ) {
         let first_output = piece.outputs.start.max(self.outputs.start);
         let output_count = piece.outputs.end.min(self.outputs.end) - first_output;
         let target_output = first_output - self.outputs.start;
 
-        let stride = piece.inputs.len();
+        let skipped_outputs = first_output - piece.outputs.start;
         let skipped_inputs = self.inputs.start - piece.inputs.start;
-        let source = &decoded[(first_output - piece.outputs.start) * stride + skipped_inputs..];
+        let source = &decoded[skipped_outputs * output_stride + skipped_inputs * input_stride..];
 
         if self.header.is_stored_by_columns() {
             for (input, row) in values.chunks_mut(self.outputs.len()).enumerate() {
-                for (output, value) in row[target_output..][..output_count].iter_mut().enumerate() {
-                    *value = source[output * stride + input];
-                }
+                let target = &mut row[target_output..][..output_count];
+                copy_strided(&source[input * input_stride..], output_stride, target);
             }
         } else {
             let width = self.inputs.len();
             let rows = values[target_output * width..].chunks_mut(width).take(output_count);
-            for (row, source_row) in rows.zip(source.chunks(stride)) {
-                row.copy_from_slice(&source_row[..width]);
+            for (output, row) in rows.enumerate() {
+                copy_strided(&source[output * output_stride..], input_stride, row);
             }
         }
+    }
+}
+
+fn copy_strided(source: &[f32], stride: usize, target: &mut [f32]) {
+    if stride == 1 {
+        return target.copy_from_slice(&source[..target.len()]);
+    }
+    for (index, value) in target.iter_mut().enumerate() {
+        *value = source[index * stride];
     }
 }

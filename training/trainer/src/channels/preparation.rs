@@ -41,6 +41,8 @@ pub(crate) struct SharedPreparation {
     /// This rank's lanes when it starts, or `None` if this process reads all lanes.
     pub(crate) own_lanes: Option<Range<u32>>,
     pub(crate) prints_progress: bool,
+    /// How many tasks run at once. `None` derives that from the rank's compute threads.
+    pub(crate) threads: Option<usize>,
     /// Called regularly while some process works on the tasks.
     pub(crate) on_progress: Arc<dyn Fn() + Send + Sync>,
 }
@@ -122,8 +124,9 @@ struct TaskRunner<'a> {
 impl TaskRunner<'_> {
     fn run_threads(&self, preparation: &SharedPreparation) {
         let (exit_guard, all_exited) = mpsc::channel();
+        let default_threads = rayon::current_num_threads().min(MAX_CONCURRENT_TASKS);
         thread::scope(|scope| {
-            for _ in 0..rayon::current_num_threads().min(MAX_CONCURRENT_TASKS) {
+            for _ in 0..preparation.threads.unwrap_or(default_threads) {
                 let exit_guard = exit_guard.clone();
                 scope.spawn(move || {
                     // After a panic, the other threads would wait for this one's task forever.

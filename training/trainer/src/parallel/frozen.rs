@@ -73,16 +73,14 @@ impl FrozenState {
             for (index, range) in layout.own_slices(frozen_table, block) {
                 let entry = &frozen_table.entries[index];
                 let param_range = range.start - entry.range.start..range.end - entry.range.start;
-                // The seed of 0 is unused, because frozen weights are read from the base model.
-                let mut values =
-                    FlatBuffer::from(problem.initial_range(entry, 0, tensor_rank, param_range)?);
+                let mut values = problem.frozen_range(entry, tensor_rank, param_range, device)?;
                 if is_stored_rounded(entry, device) {
-                    values = values.round_to_bf16(&Device::Cpu);
+                    values = values.round_to_bf16(device).into_f32();
                 }
                 slices.push((index, values));
             }
 
-            Ok(layout.pack_shard(block, slices, &Device::Cpu))
+            Ok(layout.pack_shard(block, slices, device))
         })?;
 
         self.shards = Some(FrozenShards { layout, tensor_rank, packed });
@@ -121,13 +119,7 @@ fn load_shards(
     read_shard: impl Fn(usize) -> Result<FlatBuffer, AlgorithmError>,
 ) -> Result<BTreeMap<usize, FlatBuffer>, AlgorithmError> {
     if device.gpu().is_some() {
-        let mut shards = BTreeMap::new();
-        for &block in blocks {
-            let mut shard = read_shard(block)?;
-            shard.move_to(device);
-            shards.insert(block, shard);
-        }
-        return Ok(shards);
+        return blocks.iter().map(|&block| Ok((block, read_shard(block)?))).collect();
     }
 
     // On the CPU, the shards share one allocation, because the allocator would pad each of them.

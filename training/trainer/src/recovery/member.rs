@@ -30,6 +30,7 @@ use crate::recovery::agreement::{Disagreement, check_agreement};
 use crate::recovery::membership::Membership;
 use crate::recovery::rank_state::RankState;
 use crate::recovery::sync_state::{SyncedState, synchronize_state};
+use crate::startup;
 use crate::train::progress_reporter::ProgressReporter;
 use crate::train::{TrainOutcome, Trainer};
 
@@ -188,6 +189,7 @@ impl GangMember {
         self.enter_generation(membership);
         let mut communicator = self.join_group(rank_state, membership)?;
         let connect_time = started_at.elapsed();
+        startup::end_phase("other ranks");
 
         let spec = &rank_state.spec;
         let sizes =
@@ -204,8 +206,10 @@ impl GangMember {
             (&self.store, &self.info),
         )?;
         drop(progress_reporter);
+        startup::end_phase("weights and optimiser");
 
         rank_state.load_frozen(&mesh, membership.rank.0)?;
+        startup::end_phase("frozen weights");
         let step = rank_state.step();
         if matches!(state_source, StateSource::Members { .. }) && membership.rank == Rank(0) {
             println!(
@@ -229,7 +233,9 @@ impl GangMember {
             base.as_ref(),
             &self.control,
         )?;
+        // A GPU reserves its memory after the first step, which pinning would delay.
         if rank_state.spec.checkpoint.every_steps > 0
+            && rank_state.device.gpu().is_none()
             && let Some(state) = &rank_state.state
         {
             checkpoints.reserve(&rank_state.table, state)?;

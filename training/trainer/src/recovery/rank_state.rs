@@ -121,6 +121,14 @@ impl RankState {
         Ok(self.frozen_weights.load(problem, &self.table, mesh, rank, &self.device)?)
     }
 
+    /// Frees all parts of the state and their gradients, to make room for new ones.
+    pub fn free_state(&mut self) {
+        self.state = None;
+        self.backup = None;
+        self.previous_states.clear();
+        self.update = PendingUpdate::default();
+    }
+
     /// Returns the learner, if the job has one.
     pub fn learner(&self) -> Option<&dyn Learner> {
         match &self.training {

@@ -117,9 +117,7 @@ pub fn synchronize_state(
             rank_state.previous_states.clear();
         }
         StateSource::Checkpoint(step) => {
-            rank_state.state = None;
-            rank_state.backup = None;
-            rank_state.previous_states.clear();
+            rank_state.free_state();
 
             let read = |rank: Rank| {
                 let membership = Membership { rank, ..membership.clone() };
@@ -159,7 +157,7 @@ pub fn synchronize_state(
         }
         StateSource::Initial => {
             rank_state.progress = TrainProgress::default();
-            rank_state.previous_states.clear();
+            rank_state.free_state();
             let mut remaining_layouts = own_layouts.iter().cloned();
             let mut next = || {
                 remaining_layouts
@@ -236,7 +234,7 @@ fn read_state(
     membership: &Membership,
     checkpoints: CheckpointAccess<'_>,
 ) -> Result<(TrainState, Option<Manifest>), TrainError> {
-    let mut state = TrainState::zeroed(layout, &rank_state.optimizer);
+    let mut state = TrainState::zeroed_on(&rank_state.device, layout, &rank_state.optimizer);
     let Some(checkpoint_info) = &membership.restore else { return Ok((state, None)) };
 
     let restore_error = |error| TrainError::restore(checkpoint_info.step, error);

@@ -283,6 +283,14 @@ impl Trainer {
         }
         let Some(entry) = table.entries.get(index[0] as usize) else { return Ok(None) };
 
+        // A whole parameter on rank 0 needs no second copy.
+        if let [(_, layout)] = holders
+            && let Some(local) = layout.local_range(&entry.range)
+            && self.is_rank_zero()
+        {
+            return Ok(Some(state.values.view(local).read().into_owned()));
+        }
+
         let mut full_values =
             vec![0.0; if self.is_rank_zero() { entry.spec.element_count() } else { 0 }];
         for (rank, layout) in holders.iter().filter(|(_, layout)| layout.is_first_holder(entry)) {

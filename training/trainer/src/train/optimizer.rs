@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use algorithms::ParamTable;
 use api::Step;
 use api::schema::HyperparameterValue;
-use ops::{FlatBuffer, UpdateFormula};
+use ops::{Device, FlatBuffer, UpdateFormula};
 use planner::UpdateRule;
 
 use crate::parallel::ParamSlice;
@@ -84,8 +84,8 @@ impl Optimizer {
     }
 
     /// Creates zeroed moments for `len` parameters.
-    pub fn initial_state(&self, len: usize) -> OptimizerState {
-        let zeros = || FlatBuffer::from(vec![0.0; len]);
+    pub fn initial_state(&self, len: usize, device: &Device) -> OptimizerState {
+        let zeros = || FlatBuffer::zeros(len, device);
         match self.rule.moment_count() {
             0 => OptimizerState::default(),
             1 => OptimizerState { m: zeros(), v: FlatBuffer::default() },

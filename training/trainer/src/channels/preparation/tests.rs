@@ -17,6 +17,7 @@ fn prepare(
         folder: store::keys::project_prepared_data("mark", "default", 0),
         own_lanes: None,
         prints_progress: false,
+        threads: None,
         on_progress: Arc::new(|| ()),
     };
     let keys = Vec::from_iter((0..task_count).map(|task| task.to_string()));
