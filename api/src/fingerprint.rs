@@ -27,10 +27,10 @@ pub fn compare(previous: &str, current: &str) -> FingerprintChange {
     } else if (previous.arithmetic_version, previous.kernels)
         != (current.arithmetic_version, current.kernels)
     {
-        // Rejected kernels are not compared here: each release has its own fast kernels, so the
-        // same host may reject a different set after an upgrade.
+        // Fast paths are not compared here: each release has its own, so the same host may use a
+        // different set after an upgrade.
         FingerprintChange::Upgrade
-    } else if previous.rejected_kernels != current.rejected_kernels {
+    } else if previous.fast_paths != current.fast_paths {
         FingerprintChange::Other
     } else {
         FingerprintChange::None
@@ -50,9 +50,8 @@ struct FingerprintParts<'a> {
     arithmetic_version: &'a str,
     /// The digest of the GPU kernel sources.
     kernels: Option<&'a str>,
-    /// The optimized kernels that this GPU cannot use. It falls back to unoptimized kernels for
-    /// them.
-    rejected_kernels: Option<&'a str>,
+    /// The words that name cuDNN's version, and the optimized kernels that this GPU cannot use.
+    fast_paths: Vec<&'a str>,
 }
 
 impl<'a> FingerprintParts<'a> {
@@ -63,14 +62,14 @@ impl<'a> FingerprintParts<'a> {
             host: Vec::new(),
             arithmetic_version: "1",
             kernels: None,
-            rejected_kernels: None,
+            fast_paths: Vec::new(),
         };
         for word in fingerprint.split(' ') {
             match word.split_once('=') {
                 Some(("arithmetic", version)) => parts.arithmetic_version = version,
                 Some(("threads", _)) => parts.arithmetic_version = "0",
                 Some(("kernels", digest)) => parts.kernels = Some(digest),
-                Some(("refused", names)) => parts.rejected_kernels = Some(names),
+                Some(("cudnn" | "refused", _)) => parts.fast_paths.push(word),
                 // Ignore the Cohort and burn versions. If an upgrade changes results, the
                 // arithmetic version changes too.
                 Some(("cohort" | "burn", _)) => {}
@@ -108,6 +107,14 @@ mod tests {
             compare(gpu, "cuda H100 cublas=13.2 kernels=aa arithmetic=1"),
             FingerprintChange::Other
         );
+    }
+
+    #[test]
+    fn cudnn_counts_only_within_one_release() {
+        let current = "cuda H200 kernels=bb cudnn=9.19.0";
+        assert_eq!(compare("cuda H200 kernels=aa", current), FingerprintChange::Upgrade);
+        assert_eq!(compare("cuda H200 kernels=bb", current), FingerprintChange::Other);
+        assert_eq!(compare("cuda H200 kernels=bb cudnn=9.20.0", current), FingerprintChange::Other);
     }
 
     #[test]

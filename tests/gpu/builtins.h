@@ -55,6 +55,7 @@ STANDIN_INLINE int __clz(int x) { return x ? __builtin_clz(x) : 32; }
 STANDIN_INLINE unsigned __umulhi(unsigned a, unsigned b) { return (unsigned long long)a * b >> 32; }
 STANDIN_INLINE unsigned long long __umul64hi(unsigned long long a, unsigned long long b) { return (unsigned __int128)a * b >> 64; }
 template <class T> STANDIN_INLINE T __ldg(const T* address) { return *address; }
+template <class T> STANDIN_INLINE void __stwb(T* address, T value) { *address = value; }
 
 // Mathematics. The C library rounds a little differently from a GPU.
 

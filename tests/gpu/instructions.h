@@ -95,6 +95,8 @@ STANDIN_INLINE void f32_of_f16(int, float& to, unsigned short x) {
 // A GPU's result is off by up to 2 units in the last place, so this one drops its last bit.
 STANDIN_INLINE void ex2(int, float& to, float x) { to = x < -126 ? 0 : __uint_as_float(__float_as_uint(exp2f(x)) & ~1u); }
 
+STANDIN_INLINE void rcp(int, float& to, float x) { to = fabsf(x) > 0x1p126f ? 0 : 1 / x; }
+
 }  // namespace standin::ptx
 
 // Shared memory has addresses of 32 bits. Any other pointer gives one that is refused.

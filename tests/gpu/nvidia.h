@@ -10,7 +10,7 @@
 struct __half;
 struct __nv_bfloat16;
 #pragma GCC visibility push(default)
-#include <cublas_v2.h>
+#include <cublasLt.h>
 #include <cuda.h>
 #include <nvrtc.h>
 // CUDA 13 gives this name to a newer function with the same parameters. We call the one that CUDA 12.0 has too.
@@ -34,7 +34,16 @@ typedef struct CUmemPoolHandle_st* CUmemoryPool;
 typedef struct CUstream_st* CUstream;
 typedef struct CUstream_st* cudaStream_t;
 typedef struct _nvrtcProgram* nvrtcProgram;
-typedef struct cublasContext* cublasHandle_t;
+typedef struct cublasLtContext* cublasLtHandle_t;
+typedef struct cublasLtMatrixLayoutOpaque_t* cublasLtMatrixLayout_t;
+typedef struct cublasLtMatmulDescOpaque_t* cublasLtMatmulDesc_t;
+typedef struct cublasLtMatmulPreferenceOpaque_t* cublasLtMatmulPreference_t;
+struct cublasLtMatmulAlgo_t {
+    unsigned long data[8];
+};
+struct cublasLtMatmulHeuristicResult_t {
+    cublasLtMatmulAlgo_t algo;
+};
 struct CUuuid {
     char bytes[16];
 };
@@ -87,6 +96,16 @@ STANDIN_ENUM(cublasStatus_t,
     C(CUBLAS_STATUS_NOT_SUPPORTED, 15))
 STANDIN_ENUM(cublasOperation_t, C(CUBLAS_OP_N, 0) C(CUBLAS_OP_T, 1))
 STANDIN_ENUM(cublasComputeType_t, C(CUBLAS_COMPUTE_32F, 68) C(CUBLAS_COMPUTE_32F_FAST_TF32, 77))
-STANDIN_ENUM(cublasMath_t, C(CUBLAS_DEFAULT_MATH, 0) C(CUBLAS_MATH_DISALLOW_REDUCED_PRECISION_REDUCTION, 16))
-STANDIN_ENUM(cublasGemmAlgo_t, C(CUBLAS_GEMM_DEFAULT, -1))
+STANDIN_ENUM(cublasLtMatmulDescAttributes_t,
+    C(CUBLASLT_MATMUL_DESC_TRANSA, 3)
+    C(CUBLASLT_MATMUL_DESC_TRANSB, 4)
+    C(CUBLASLT_MATMUL_DESC_EPILOGUE, 7)
+    C(CUBLASLT_MATMUL_DESC_BIAS_POINTER, 8))
+STANDIN_ENUM(cublasLtEpilogue_t, C(CUBLASLT_EPILOGUE_DEFAULT, 1) C(CUBLASLT_EPILOGUE_BIAS, 4))
+STANDIN_ENUM(cublasLtMatmulPreferenceAttributes_t,
+    C(CUBLASLT_MATMUL_PREF_MAX_WORKSPACE_BYTES, 1)
+    C(CUBLASLT_MATMUL_PREF_REDUCTION_SCHEME_MASK, 3)
+    C(CUBLASLT_MATMUL_PREF_MIN_ALIGNMENT_A_BYTES, 5)
+    C(CUBLASLT_MATMUL_PREF_MIN_ALIGNMENT_D_BYTES, 8))
+STANDIN_ENUM(cublasLtReductionScheme_t, C(CUBLASLT_REDUCTION_SCHEME_COMPUTE_TYPE, 2) C(CUBLASLT_REDUCTION_SCHEME_MASK, 7))
 #undef C

@@ -27,6 +27,7 @@ static std::vector<Instruction> instructions() {
         {"cvt.rn.f16.f32", "h,f", 0, "f16_of"},
         {"cvt.f32.f16", "f,h", 0, "f32_of_f16"},
         {"ex2.approx.ftz.f32", "f,f", 0, "ex2"},
+        {"rcp.approx.ftz.f32", "f,f", 0, "rcp"},
     };
     for (auto [count, registers] : {std::pair{"x1", "{r},[s]"}, {"x2", "{r,r},[s]"}, {"x4", "{r,r,r,r},[s]"}})
         for (auto [mark, transposes] : {std::pair{"", "false"}, {".trans", "true"}})

@@ -1,37 +1,68 @@
-//! Matrix multiplication with cuBLAS.
+//! Matrix multiplication with cuBLASLt.
+//!
+//! The algorithm is the first that the library's heuristic proposes for a fixed workspace,
+//! alignment and kind of reduction. It therefore depends only on the library's version, the GPU,
+//! and the types and sizes of the matrices: never on a timing, an address or the addend.
 
 use std::ffi::{c_int, c_void};
+use std::mem::MaybeUninit;
 use std::ptr::null_mut;
 use std::sync::PoisonError;
 
-use cudarc::cublas::sys::{self as blas, cublasComputeType_t as Compute, cudaDataType};
+use cudarc::cublaslt::sys::{
+    self as lt, cublasComputeType_t as Compute, cublasLtMatmulDescAttributes_t as Setting,
+    cublasLtMatmulPreferenceAttributes_t as Preference, cudaDataType,
+};
 
 use crate::buffer::{Buffer, Element};
 use crate::error::{Error, unwrap_or_raise};
-use crate::functions::RawHandle;
-use crate::gpu::{CublasContext, Gpu, Precision};
+use crate::functions::{Cublas, RawHandle};
+use crate::gpu::{Gpu, Precision};
+use crate::trace::Work;
 
-/// The size that NVIDIA recommends for its newest GPUs. A dedicated workspace makes cuBLAS
-/// deterministic.
+/// The size that NVIDIA recommends for its newest GPUs.
 const WORKSPACE_BYTES: usize = 32 << 20;
-/// For a matrix without this alignment, cuBLAS picks a slower kernel with a different summation
-/// order.
-const ALIGNMENT_BYTES: u64 = 16;
+/// The alignment that the widest memory accesses need.
+const ALIGNMENT_BYTES: u32 = 16;
 
-/// A matmul operand: a row-major matrix, or its transpose.
+/// A row-major matrix, or its transpose.
 #[derive(Clone, Debug)]
 pub struct Matrix<T: Element> {
     values: Buffer<T>,
     /// The column count as stored, before any transposition.
     columns: usize,
+    /// The distance between two stored rows.
+    stride: usize,
     is_transposed: bool,
+}
+
+/// What a product adds to its sums before it rounds them.
+#[derive(Clone, Debug)]
+pub struct Epilogue<T: Element> {
+    /// A matrix with the output's layout. It may be the output itself.
+    pub addend: Option<Buffer<T>>,
+    /// One value for each column.
+    pub bias: Option<Buffer<T>>,
+}
+
+impl<T: Element> Epilogue<T> {
+    /// Adds nothing.
+    pub const NONE: Self = Self { addend: None, bias: None };
 }
 
 impl<T: Element> Matrix<T> {
     /// Wraps a buffer as a row-major matrix.
     pub fn new(values: Buffer<T>, columns: usize) -> Self {
-        assert!(values.len().is_multiple_of(columns), "{values:?} must form rows of {columns}");
-        Self { values, columns, is_transposed: false }
+        Self::padded(values, columns, columns)
+    }
+
+    /// Wraps a buffer with rows of `stride` elements, of which the first `columns` are used.
+    pub fn padded(values: Buffer<T>, columns: usize, stride: usize) -> Self {
+        assert!(
+            columns <= stride && values.len().is_multiple_of(stride),
+            "{values:?} must form rows of {stride}"
+        );
+        Self { values, columns, stride, is_transposed: false }
     }
 
     /// Returns the transpose without copying.
@@ -41,49 +72,188 @@ impl<T: Element> Matrix<T> {
 
     /// Returns `[rows, columns]`.
     pub fn shape(&self) -> [usize; 2] {
-        let rows = self.values.len() / self.columns;
+        let rows = self.values.len() / self.stride;
         if self.is_transposed { [self.columns, rows] } else { [rows, self.columns] }
     }
 
     fn to_aligned(&self) -> Self {
-        let values =
-            if is_aligned(&self.values) { self.values.clone() } else { self.values.deep_copy() };
-        Self { values, ..*self }
+        Self { values: self.values.clone().into_aligned(), ..*self }
     }
 
-    fn transpose_op(&self) -> blas::cublasOperation_t {
-        match self.is_transposed {
-            true => blas::cublasOperation_t::CUBLAS_OP_T,
-            false => blas::cublasOperation_t::CUBLAS_OP_N,
-        }
+    /// Describes the matrix as cuBLASLt sees it: column-major, and therefore transposed.
+    fn layout(&self, cublas: &Cublas) -> Result<Owned<lt::cublasLtMatrixLayoutOpaque_t>, Error> {
+        let data_type = match T::NAME {
+            "float" => cudaDataType::CUDA_R_32F,
+            "bf16" => cudaDataType::CUDA_R_16BF,
+            other => panic!("matrix multiplication does not support {other}"),
+        };
+        let [columns, rows] = [self.columns, self.values.len() / self.stride].map(|it| it as u64);
+        // SAFETY: the call writes one handle.
+        Owned::create(cublas.cublasLtMatrixLayoutDestroy, |layout| unsafe {
+            (cublas.cublasLtMatrixLayoutCreate)(
+                layout,
+                data_type,
+                columns,
+                rows,
+                self.stride as i64,
+            )
+        })
     }
+}
+
+impl<T: Element> Buffer<T> {
+    /// Returns the buffer if kernels can access it 16 bytes at a time, and otherwise a copy.
+    /// Choosing other kernels instead would make results depend on where sharding has put it.
+    pub fn into_aligned(self) -> Self {
+        if self.is_aligned() { self } else { self.deep_copy() }
+    }
+
+    fn is_aligned(&self) -> bool {
+        self.address().is_multiple_of(ALIGNMENT_BYTES.into())
+    }
+
+    pub(crate) fn device_pointer(&self) -> *mut c_void {
+        std::ptr::without_provenance_mut(self.address() as usize)
+    }
+}
+
+/// A descriptor of cuBLASLt, which is destroyed on drop.
+struct Owned<T> {
+    raw: *mut T,
+    destroy: unsafe extern "C" fn(*mut T) -> c_int,
+}
+
+impl<T> Owned<T> {
+    fn create(
+        destroy: unsafe extern "C" fn(*mut T) -> c_int,
+        create: impl FnOnce(&mut *mut T) -> c_int,
+    ) -> Result<Self, Error> {
+        let mut raw = null_mut();
+        check_status("a descriptor of cuBLASLt", create(&mut raw))?;
+        Ok(Self { raw, destroy })
+    }
+
+    /// Sets an attribute. The library rejects a value of the wrong size.
+    fn set<Name, Value>(
+        &self,
+        setter: unsafe extern "C" fn(*mut T, Name, *const c_void, usize) -> c_int,
+        name: Name,
+        value: Value,
+    ) -> Result<(), Error> {
+        // SAFETY: the library copies exactly the bytes of `value`.
+        let code = unsafe { setter(self.raw, name, (&raw const value).cast(), size_of::<Value>()) };
+        check_status("an attribute of cuBLASLt", code)
+    }
+}
+
+impl<T> Drop for Owned<T> {
+    fn drop(&mut self) {
+        // SAFETY: the descriptor is destroyed once. Enqueued products no longer read it.
+        unsafe { (self.destroy)(self.raw) };
+    }
+}
+
+struct CublasContext {
+    handle: RawHandle<lt::cublasLtContext>,
+    workspace: Buffer<u8>,
 }
 
 impl CublasContext {
     fn new(gpu: Gpu) -> Result<Self, Error> {
-        let cublas = &gpu.libraries().cublas;
-        let mut handle = null_mut();
         let workspace = gpu.alloc_uninit(WORKSPACE_BYTES);
-
-        // SAFETY: `cublasCreate` writes one handle, which is never destroyed. The stream is set
-        // before the workspace, because setting the stream resets the workspace.
-        unsafe {
-            check_status("cublasCreate", (cublas.cublasCreate_v2)(&mut handle))?;
-            check_status(
-                "cublasSetStream",
-                (cublas.cublasSetStream_v2)(handle, gpu.compute_stream().as_raw().cast()),
-            )?;
-            check_status(
-                "cublasSetWorkspace",
-                (cublas.cublasSetWorkspace_v2)(handle, device_pointer(&workspace), WORKSPACE_BYTES),
-            )?;
-            // Without this mode, cuBLAS may accumulate partial sums in bf16 when the output is
-            // bf16.
-            let mode = blas::cublasMath_t::CUBLAS_MATH_DISALLOW_REDUCED_PRECISION_REDUCTION;
-            check_status("cublasSetMathMode", (cublas.cublasSetMathMode)(handle, mode))?;
-        }
-        Ok(Self { handle: RawHandle(handle), _workspace: workspace })
+        let mut handle = null_mut();
+        // SAFETY: the call writes one handle, which is never destroyed.
+        check_status("cublasLtCreate", unsafe {
+            (gpu.libraries().cublas.cublasLtCreate)(&mut handle)
+        })?;
+        Ok(Self { handle: RawHandle(handle), workspace })
     }
+
+    /// Enqueues a product of aligned matrices whose shapes have been checked.
+    fn multiply<T: Element, O: Element>(
+        &self,
+        [left, right]: [&Matrix<T>; 2],
+        out: &Matrix<O>,
+        Epilogue { addend, bias }: &Epilogue<O>,
+    ) -> Result<(), Error> {
+        let gpu = self.workspace.gpu();
+        let cublas = &gpu.libraries().cublas;
+        let compute_type = match (T::NAME, gpu.precision()) {
+            ("float", Precision::Tf32 | Precision::Bf16) => Compute::CUBLAS_COMPUTE_32F_FAST_TF32,
+            _ => Compute::CUBLAS_COMPUTE_32F,
+        };
+
+        // cuBLASLt is column-major, so it computes outᵀ = rightᵀ · leftᵀ: its A is `right`.
+        // SAFETY: the call writes one handle.
+        let operation = Owned::create(cublas.cublasLtMatmulDescDestroy, |operation| unsafe {
+            (cublas.cublasLtMatmulDescCreate)(operation, compute_type, cudaDataType::CUDA_R_32F)
+        })?;
+        let set = cublas.cublasLtMatmulDescSetAttribute;
+        operation.set(set, Setting::CUBLASLT_MATMUL_DESC_TRANSA, i32::from(right.is_transposed))?;
+        operation.set(set, Setting::CUBLASLT_MATMUL_DESC_TRANSB, i32::from(left.is_transposed))?;
+        if let Some(bias) = bias {
+            let epilogue = lt::cublasLtEpilogue_t::CUBLASLT_EPILOGUE_BIAS;
+            operation.set(set, Setting::CUBLASLT_MATMUL_DESC_EPILOGUE, epilogue)?;
+            operation.set(set, Setting::CUBLASLT_MATMUL_DESC_BIAS_POINTER, bias.address())?;
+        }
+        let [a, b, d] = [right.layout(cublas)?, left.layout(cublas)?, out.layout(cublas)?];
+
+        let preference = algorithm_preference(cublas)?;
+        let mut proposal = MaybeUninit::<lt::cublasLtMatmulHeuristicResult_t>::zeroed();
+        let mut proposal_count = 0;
+        // SAFETY: the descriptors are valid, and there is room for one result.
+        #[rustfmt::skip]
+        check_status("cublasLtMatmulAlgoGetHeuristic", unsafe {
+            (cublas.cublasLtMatmulAlgoGetHeuristic)(
+                self.handle.0, operation.raw, a.raw, b.raw, d.raw, d.raw, preference.raw,
+                1, proposal.as_mut_ptr(), &mut proposal_count,
+            )
+        })?;
+        if proposal_count == 0 {
+            return check_status("cublasLtMatmulAlgoGetHeuristic", NOT_SUPPORTED);
+        }
+
+        let alpha = 1f32;
+        let beta = f32::from(addend.is_some());
+        let addend = addend.as_ref().unwrap_or(&out.values);
+        // SAFETY: each buffer holds its whole matrix, as the caller has checked.
+        #[rustfmt::skip]
+        let code = unsafe {
+            (cublas.cublasLtMatmul)(
+                self.handle.0, operation.raw,
+                (&raw const alpha).cast(), right.values.device_pointer(), a.raw, left.values.device_pointer(), b.raw,
+                (&raw const beta).cast(), addend.device_pointer(), d.raw, out.values.device_pointer(), d.raw,
+                &raw const (*proposal.as_ptr()).algo,
+                self.workspace.device_pointer(), WORKSPACE_BYTES, gpu.compute_stream().as_raw().cast(),
+            )
+        };
+        check_status("cublasLtMatmul", code)
+    }
+}
+
+/// Returns the limits within which the heuristic chooses an algorithm.
+fn algorithm_preference(
+    cublas: &Cublas,
+) -> Result<Owned<lt::cublasLtMatmulPreferenceOpaque_t>, Error> {
+    // SAFETY: the call writes one handle.
+    let preference = Owned::create(cublas.cublasLtMatmulPreferenceDestroy, |preference| unsafe {
+        (cublas.cublasLtMatmulPreferenceCreate)(preference)
+    })?;
+    let set = cublas.cublasLtMatmulPreferenceSetAttribute;
+    preference.set(set, Preference::CUBLASLT_MATMUL_PREF_MAX_WORKSPACE_BYTES, WORKSPACE_BYTES)?;
+
+    // The other schemes round partial sums to the output's type.
+    let reduction = lt::cublasLtReductionScheme_t::CUBLASLT_REDUCTION_SCHEME_COMPUTE_TYPE;
+    preference.set(set, Preference::CUBLASLT_MATMUL_PREF_REDUCTION_SCHEME_MASK, reduction)?;
+    for alignment in [
+        Preference::CUBLASLT_MATMUL_PREF_MIN_ALIGNMENT_A_BYTES,
+        Preference::CUBLASLT_MATMUL_PREF_MIN_ALIGNMENT_B_BYTES,
+        Preference::CUBLASLT_MATMUL_PREF_MIN_ALIGNMENT_C_BYTES,
+        Preference::CUBLASLT_MATMUL_PREF_MIN_ALIGNMENT_D_BYTES,
+    ] {
+        preference.set(set, alignment, ALIGNMENT_BYTES)?;
+    }
+    Ok(preference)
 }
 
 impl Gpu {
@@ -97,80 +267,71 @@ impl Gpu {
         *self.0.precision.lock().unwrap_or_else(PoisonError::into_inner) = precision;
     }
 
-    /// Computes `out = left · right`, or `out += left · right` if `accumulate` is set.
+    /// Computes `out = left · right`, or `out += left · right` if `accumulate` is set. See
+    /// [`Gpu::matmul_with`].
+    pub fn matmul<T: Element, O: Element>(
+        self,
+        operands: [&Matrix<T>; 2],
+        out: &Buffer<O>,
+        accumulate: bool,
+    ) {
+        let epilogue = Epilogue { addend: accumulate.then(|| out.clone()), bias: None };
+        self.matmul_with(operands, &Matrix::new(out.clone(), operands[1].shape()[1]), epilogue);
+    }
+
+    /// Computes `out = left · right + addend + bias`.
     ///
     /// The inputs are `f32` or `bf16`, and `out` is the same type or `f32`. Unless the precision is
     /// [`Precision::F32`], `f32` inputs may be rounded to TF32. A matrix that is not 16-byte
     /// aligned is copied.
     ///
     /// # Panics
-    /// If the shapes do not match.
-    pub fn matmul<T: Element, O: Element>(
+    /// If the shapes do not match, or `out` is transposed.
+    pub fn matmul_with<T: Element, O: Element>(
         self,
         [left, right]: [&Matrix<T>; 2],
-        out: &Buffer<O>,
-        accumulate: bool,
+        out: &Matrix<O>,
+        Epilogue { addend, bias }: Epilogue<O>,
     ) {
         let [rows, inner] = left.shape();
         let [right_rows, columns] = right.shape();
         assert!(
-            inner == right_rows && out.len() == rows * columns,
-            "{left:?} · {right:?} must fit {out:?}"
+            inner == right_rows
+                && out.shape() == [rows, columns]
+                && !out.is_transposed
+                && [T::NAME, "float"].contains(&O::NAME)
+                && addend.as_ref().is_none_or(|addend| addend.len() == out.values.len())
+                && bias.as_ref().is_none_or(|bias| bias.len() == columns),
+            "{left:?} · {right:?} + {addend:?} + {bias:?} must fit {out:?}"
         );
-
-        // cuBLAS sums in a different order for unaligned matrices. Use aligned copies, so that the
-        // result does not depend on the offset at which sharding has placed a matrix.
-        if !is_aligned(out) {
-            let aligned_out =
-                if accumulate { out.deep_copy() } else { self.alloc_uninit(out.len()) };
-            self.matmul([left, right], &aligned_out, accumulate);
-            return self.compute_stream().copy(&aligned_out, out);
+        if out.values.is_empty() {
+            return;
         }
+
         let [left, right] = [left, right].map(Matrix::to_aligned);
-
-        let (input_type, compute_type) = match (T::NAME, self.precision()) {
-            ("float", Precision::F32) => (cudaDataType::CUDA_R_32F, Compute::CUBLAS_COMPUTE_32F),
-            ("float", _) => (cudaDataType::CUDA_R_32F, Compute::CUBLAS_COMPUTE_32F_FAST_TF32),
-            ("bf16", _) => (cudaDataType::CUDA_R_16BF, Compute::CUBLAS_COMPUTE_32F),
-            (other, _) => panic!("matrix multiplication does not support {other}"),
+        let aligned_out = out.to_aligned();
+        let epilogue = Epilogue {
+            addend: addend.map(Buffer::into_aligned),
+            bias: bias.map(Buffer::into_aligned),
         };
-        assert!([T::NAME, "float"].contains(&O::NAME), "{left:?} cannot produce {out:?}");
-        let output_type = if O::NAME == T::NAME { input_type } else { cudaDataType::CUDA_R_32F };
+        let describe = || Work {
+            name: format!("matmul {rows} × {inner} × {columns} into {}", O::NAME),
+            bytes: 0,
+            flops: 2 * (rows * inner * columns) as u64,
+        };
 
-        let mut blas = self.0.blas.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut blas = self.lock_state::<Option<CublasContext>>();
         unwrap_or_raise(self.enter());
-        let handle = blas.get_or_insert_with(|| unwrap_or_raise(CublasContext::new(self))).handle.0;
-
-        // An oversized dimension becomes -1, which cuBLAS rejects.
-        let to_c_int = |size: usize| c_int::try_from(size).unwrap_or(-1);
-        let alpha = 1f32;
-        let beta = f32::from(accumulate);
-        // cuBLAS is column-major, so it sees every matrix transposed and computes outᵀ = rightᵀ ·
-        // leftᵀ. The batch count is 1, so the batch strides are 0.
-        // SAFETY: each buffer holds its whole matrix, as the assertions above checked.
-        #[rustfmt::skip]
-        let code = unsafe {
-            (self.libraries().cublas.cublasGemmStridedBatchedEx)(
-                handle, right.transpose_op(), left.transpose_op(), to_c_int(columns), to_c_int(rows), to_c_int(inner),
-                (&raw const alpha).cast(),
-                device_pointer(&right.values), input_type, to_c_int(right.columns), 0,
-                device_pointer(&left.values), input_type, to_c_int(left.columns), 0,
-                (&raw const beta).cast(),
-                device_pointer(out), output_type, to_c_int(columns), 0,
-                1, compute_type, blas::cublasGemmAlgo_t::CUBLAS_GEMM_DEFAULT,
-            )
-        };
-        unwrap_or_raise(check_status("cublasGemmStridedBatchedEx", code));
+        let context = blas.get_or_insert_with(|| unwrap_or_raise(CublasContext::new(self)));
+        let multiply = || context.multiply([&left, &right], &aligned_out, &epilogue);
+        unwrap_or_raise(self.compute_stream().traced(describe, multiply));
+        if !out.values.is_aligned() {
+            self.compute_stream().copy(&aligned_out.values, &out.values);
+        }
     }
 }
 
-fn is_aligned<T: Element>(buffer: &Buffer<T>) -> bool {
-    buffer.address().is_multiple_of(ALIGNMENT_BYTES)
-}
-
-fn device_pointer<T: Element>(buffer: &Buffer<T>) -> *mut c_void {
-    std::ptr::without_provenance_mut(buffer.address() as usize)
-}
+const NOT_SUPPORTED: c_int = 15;
 
 fn check_status(call: &str, code: c_int) -> Result<(), Error> {
     let name = match code {
@@ -183,7 +344,7 @@ fn check_status(call: &str, code: c_int) -> Result<(), Error> {
         11 => "CUBLAS_STATUS_MAPPING_ERROR",
         13 => "CUBLAS_STATUS_EXECUTION_FAILED",
         14 => "CUBLAS_STATUS_INTERNAL_ERROR",
-        15 => "CUBLAS_STATUS_NOT_SUPPORTED",
+        NOT_SUPPORTED => "CUBLAS_STATUS_NOT_SUPPORTED",
         16 => "CUBLAS_STATUS_LICENSE_ERROR",
         _ => &format!("cuBLAS status {code}"),
     };

@@ -12,10 +12,8 @@ use crate::error::Error;
 use crate::functions::Nvrtc;
 use crate::library::{CUDA_13, LibraryInfo, find_compatible_library, preload_sibling};
 use crate::search::LibrarySearchPath;
-use crate::source::Source;
+use crate::source::{Source, prelude};
 
-/// The helpers that are prepended to every kernel source file.
-const PRELUDE: &str = concat!(include_str!("prelude.cuh"), include_str!("tensor_cores.cuh"));
 /// `--fmad=false` ensures that multiply-adds are fused only where a kernel calls `fmaf`.
 const COMPILE_OPTIONS: [&str; 2] = ["--fmad=false", "--std=c++17"];
 
@@ -38,8 +36,8 @@ pub struct CompileOutput {
 /// Hashes all compiler input for these sources, including the options and the prelude.
 pub fn source_digest(sources: &[&Source]) -> blake3::Hash {
     let mut hasher = Hasher::new();
-    let files = sources.iter().flat_map(|source| [source.name, source.text]);
-    for text in COMPILE_OPTIONS.into_iter().chain([PRELUDE]).chain(files) {
+    let files = sources.iter().flat_map(|source| [source.name.into(), source.code()]);
+    for text in COMPILE_OPTIONS.map(String::from).into_iter().chain([prelude()]).chain(files) {
         hasher.update(text.as_bytes()).update(&[0]);
     }
     hasher.finalize()
@@ -139,7 +137,7 @@ impl Compiler {
             |value: &str| CString::new(value).expect("kernel sources and options contain no NUL");
         let name = to_c_string(source.name);
         let full_source =
-            to_c_string(&format!("{PRELUDE}#line 1 \"{}\"\n{}", source.name, source.text));
+            to_c_string(&format!("{}#line 1 \"{}\"\n{}", prelude(), source.name, source.code()));
         let target = format!("--gpu-architecture=sm_{architecture}");
         let options: Vec<CString> = [&[target.as_str()][..], &COMPILE_OPTIONS, extra_options]
             .concat()

@@ -7,9 +7,10 @@
 
 #![allow(non_snake_case, reason = "NVIDIA's names")]
 
-use std::ffi::{c_char, c_int, c_longlong, c_uchar, c_uint, c_void};
+use std::ffi::{c_char, c_int, c_uchar, c_uint, c_void};
 
-use cudarc::cublas::sys as blas;
+use cudarc::cublaslt::sys as lt;
+use cudarc::cudnn::sys as dnn;
 use cudarc::driver::sys::{
     self as cu, CUcontext, CUdevice, CUdeviceptr, CUevent, CUfunction, CUmodule, CUstream,
 };
@@ -90,21 +91,40 @@ functions!(Nvrtc of rtc {
     nvrtcDestroyProgram(*mut nvrtcProgram);
 });
 
-functions!(Cublas of blas {
-    cublasGetProperty(blas::libraryPropertyType, *mut c_int);
-    cublasCreate_v2(*mut blas::cublasHandle_t);
-    cublasSetStream_v2(blas::cublasHandle_t, blas::cudaStream_t);
-    cublasSetMathMode(blas::cublasHandle_t, blas::cublasMath_t);
-    cublasSetWorkspace_v2(blas::cublasHandle_t, *mut c_void, usize);
-    cublasGemmStridedBatchedEx(
-        blas::cublasHandle_t, blas::cublasOperation_t, blas::cublasOperation_t, c_int, c_int, c_int,
-        *const c_void,
-        *const c_void, blas::cudaDataType, c_int, c_longlong,
-        *const c_void, blas::cudaDataType, c_int, c_longlong,
-        *const c_void,
-        *mut c_void, blas::cudaDataType, c_int, c_longlong,
-        c_int, blas::cublasComputeType_t, blas::cublasGemmAlgo_t
+functions!(Cublas of lt {
+    cublasLtGetProperty(lt::libraryPropertyType, *mut c_int);
+    cublasLtCreate(*mut lt::cublasLtHandle_t);
+    cublasLtMatrixLayoutCreate(*mut lt::cublasLtMatrixLayout_t, lt::cudaDataType, u64, u64, i64);
+    cublasLtMatrixLayoutDestroy(lt::cublasLtMatrixLayout_t);
+    cublasLtMatmulDescCreate(*mut lt::cublasLtMatmulDesc_t, lt::cublasComputeType_t, lt::cudaDataType);
+    cublasLtMatmulDescSetAttribute(lt::cublasLtMatmulDesc_t, lt::cublasLtMatmulDescAttributes_t, *const c_void, usize);
+    cublasLtMatmulDescDestroy(lt::cublasLtMatmulDesc_t);
+    cublasLtMatmulPreferenceCreate(*mut lt::cublasLtMatmulPreference_t);
+    cublasLtMatmulPreferenceSetAttribute(lt::cublasLtMatmulPreference_t, lt::cublasLtMatmulPreferenceAttributes_t, *const c_void, usize);
+    cublasLtMatmulPreferenceDestroy(lt::cublasLtMatmulPreference_t);
+    cublasLtMatmulAlgoGetHeuristic(
+        lt::cublasLtHandle_t, lt::cublasLtMatmulDesc_t,
+        lt::cublasLtMatrixLayout_t, lt::cublasLtMatrixLayout_t, lt::cublasLtMatrixLayout_t, lt::cublasLtMatrixLayout_t,
+        lt::cublasLtMatmulPreference_t, c_int, *mut lt::cublasLtMatmulHeuristicResult_t, *mut c_int
     );
+    cublasLtMatmul(
+        lt::cublasLtHandle_t, lt::cublasLtMatmulDesc_t,
+        *const c_void, *const c_void, lt::cublasLtMatrixLayout_t, *const c_void, lt::cublasLtMatrixLayout_t,
+        *const c_void, *const c_void, lt::cublasLtMatrixLayout_t, *mut c_void, lt::cublasLtMatrixLayout_t,
+        *const lt::cublasLtMatmulAlgo_t, *mut c_void, usize, lt::cudaStream_t
+    );
+});
+
+functions!(CudnnFunctions of dnn {
+    cudnnGetProperty(dnn::libraryPropertyType, *mut c_int);
+    cudnnCreate(*mut dnn::cudnnHandle_t);
+    cudnnSetStream(dnn::cudnnHandle_t, dnn::cudaStream_t);
+    cudnnBackendCreateDescriptor(dnn::cudnnBackendDescriptorType_t, *mut *mut c_void);
+    cudnnBackendDestroyDescriptor(*mut c_void);
+    cudnnBackendSetAttribute(*mut c_void, dnn::cudnnBackendAttributeName_t, dnn::cudnnBackendAttributeType_t, i64, *const c_void);
+    cudnnBackendGetAttribute(*mut c_void, dnn::cudnnBackendAttributeName_t, dnn::cudnnBackendAttributeType_t, i64, *mut i64, *mut c_void);
+    cudnnBackendFinalize(*mut c_void);
+    cudnnBackendExecute(dnn::cudnnHandle_t, *mut c_void, *mut c_void);
 });
 
 /// A pointer from an NVIDIA library that any thread may use.
@@ -119,8 +139,8 @@ impl<T> Clone for RawHandle<T> {
 
 impl<T> Copy for RawHandle<T> {}
 
-// SAFETY: driver calls are thread-safe, and the cuBLAS handle and pinned memory are guarded by
-// locks.
+// SAFETY: driver calls are thread-safe, and the handles of cuBLAS and cuDNN and pinned memory are
+// guarded by locks.
 unsafe impl<T> Send for RawHandle<T> {}
 // SAFETY: as above.
 unsafe impl<T> Sync for RawHandle<T> {}

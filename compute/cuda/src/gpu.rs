@@ -1,20 +1,18 @@
 //! Opens a GPU and holds its context, its two streams and its loaded kernels.
 
+use std::any::Any;
 use std::collections::HashMap;
 use std::ffi::{CStr, c_int, c_void};
 use std::fmt;
 use std::ptr::null_mut;
-use std::sync::Mutex;
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use cudarc::driver::sys::{self as cu, CUdevice_attribute as Attribute};
 
-use crate::buffer::Buffer;
 use crate::error::{Error, unwrap_or_raise};
 use crate::functions::RawHandle;
 use crate::library::{CUDA_13, Libraries, VOLTA, install_advice, no_gpu_error};
-use crate::pinned::PinnedPool;
 use crate::stream::{Event, Stream};
-use crate::trace::Trace;
 
 /// Calls a driver function in a GPU's context and returns a `Result`. Requires an `unsafe` block.
 macro_rules! driver {
@@ -23,7 +21,6 @@ macro_rules! driver {
         $gpu.enter().and_then(|()| libraries.check(stringify!($name), (libraries.driver.$name)($($argument),*)))
     }};
 }
-use cudarc::cublas::sys as blas;
 pub(crate) use driver;
 
 /// Calls a driver function without entering a context, for use before a GPU is open.
@@ -52,10 +49,9 @@ pub(crate) struct GpuState {
     streams: [RawHandle<cu::CUstream_st>; 2],
     pub modules: Mutex<LoadedModules>,
     pub staging: Mutex<StagingPool>,
-    pub pinned: Mutex<PinnedPool>,
     pub precision: Mutex<Precision>,
-    pub blas: Mutex<Option<CublasContext>>,
-    pub trace: Mutex<Option<Trace>>,
+    /// See [`Gpu::lock_state`].
+    module_states: Mutex<Vec<&'static (dyn Any + Send + Sync)>>,
 }
 
 /// A GPU's memory in bytes, as `nvidia-smi` counts it.
@@ -223,10 +219,8 @@ impl Gpu {
             streams: [create_stream(0)?, create_stream(-1)?],
             modules: Mutex::default(),
             staging: Mutex::default(),
-            pinned: Mutex::default(),
             precision: Mutex::default(),
-            blas: Mutex::default(),
-            trace: Mutex::default(),
+            module_states: Mutex::default(),
         }))))
     }
 
@@ -253,6 +247,19 @@ impl Gpu {
     /// Blocks until all work on the compute stream has finished.
     pub fn wait(self) {
         self.compute_stream().wait();
+    }
+
+    /// Locks this GPU's one value of type `T`, in which another module keeps its state.
+    pub(crate) fn lock_state<T: Default + Send + 'static>(self) -> MutexGuard<'static, T> {
+        let mut states = self.0.module_states.lock().unwrap_or_else(PoisonError::into_inner);
+        let existing = states.iter().find_map(|state| state.downcast_ref::<Mutex<T>>());
+        let state = existing.unwrap_or_else(|| {
+            let state: &'static Mutex<T> = Box::leak(Box::default());
+            states.push(state);
+            state
+        });
+        drop(states);
+        state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns the free and the total memory, in bytes.
@@ -305,11 +312,6 @@ pub enum Precision {
     Tf32,
     /// The caller rounds inputs to 8 significant bits.
     Bf16,
-}
-
-pub(crate) struct CublasContext {
-    pub(crate) handle: RawHandle<blas::cublasContext>,
-    pub(crate) _workspace: Buffer<u8>,
 }
 
 /// The kernels loaded on a GPU, keyed by source file and then by kernel name.

@@ -2,8 +2,9 @@
 
 use std::collections::HashMap;
 use std::ffi::{CString, c_void};
+use std::panic::resume_unwind;
 use std::ptr::null_mut;
-use std::sync::PoisonError;
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use crate::buffer::{Buffer, Element};
 use crate::error::{Error, unwrap_or_raise};
@@ -11,9 +12,10 @@ use crate::functions::RawHandle;
 use crate::gpu::{Gpu, LoadedKernel, LoadedModules, driver};
 use crate::source::Source;
 use crate::stream::Stream;
+use crate::trace::Work;
 
 /// Embeds a kernel file, relative to the calling file, as a [`Source`]. The optional second
-/// argument, `float` or `bf16`, defines the file's `real` type.
+/// argument, `float` or `bf16`, defines the file's `real` type, and the third defines `PACK`.
 #[macro_export]
 macro_rules! source {
     ($name:literal) => {
@@ -23,6 +25,19 @@ macro_rules! source {
         $crate::Source {
             name: concat!($name, "<", stringify!($real), ">"),
             text: concat!("typedef ", stringify!($real), " real;\n#line 1\n", include_str!($name)),
+        }
+    };
+    ($name:literal, $real:ident, $pack:literal) => {
+        $crate::Source {
+            name: concat!($name, "<", stringify!($real), ", ", $pack, ">"),
+            text: concat!(
+                "typedef ",
+                stringify!($real),
+                " real;\n#define PACK ",
+                $pack,
+                "\n#line 1\n",
+                include_str!($name)
+            ),
         }
     };
 }
@@ -54,19 +69,46 @@ pub trait Argument {
     /// Encodes the value for the C type named by `parameter_type`. Returns `None` if the value does
     /// not fit that type.
     fn bits(&self, parameter_type: &str) -> Option<u64>;
+
+    /// Returns the bytes that a kernel moves through this argument, for traces. By default, it
+    /// reads or writes a buffer once.
+    fn traffic(&self) -> usize {
+        0
+    }
+}
+
+/// An argument with the bytes that the kernel moves through it, where that is not its size.
+pub struct WithTraffic<'a>(pub &'a dyn Argument, pub usize);
+
+impl Argument for WithTraffic<'_> {
+    fn bits(&self, parameter_type: &str) -> Option<u64> {
+        self.0.bits(parameter_type)
+    }
+
+    fn traffic(&self) -> usize {
+        self.1
+    }
 }
 
 impl<T: Element> Argument for Buffer<T> {
     fn bits(&self, parameter_type: &str) -> Option<u64> {
         [T::NAME, "void"].contains(&parameter_type.strip_suffix('*')?).then(|| self.address())
     }
+
+    fn traffic(&self) -> usize {
+        self.byte_len()
+    }
 }
 
-impl<T: Element> Argument for Option<Buffer<T>> {
+impl<T: Argument> Argument for Option<T> {
     fn bits(&self, parameter_type: &str) -> Option<u64> {
         self.as_ref().map_or(parameter_type.ends_with('*').then_some(0), |buffer| {
             buffer.bits(parameter_type)
         })
+    }
+
+    fn traffic(&self) -> usize {
+        self.as_ref().map_or(0, T::traffic)
     }
 }
 
@@ -106,10 +148,10 @@ impl LoadedModules {
         &mut self,
         gpu: Gpu,
         source: &Source,
+        compiled_code: Option<Vec<u8>>,
     ) -> Result<&HashMap<&'static str, LoadedKernel>, Error> {
         if !self.0.contains_key(source.name) {
-            let code =
-                gpu.libraries().compiler.compile_cached(source, gpu.properties().architecture)?;
+            let code = compiled_code.map_or_else(|| gpu.compile(source), Ok)?;
             let mut module = null_mut();
             let mut kernels = HashMap::new();
             // SAFETY: the code comes from NVRTC, and the call writes one handle. The module is
@@ -139,12 +181,40 @@ impl Gpu {
     /// # Errors
     /// If NVRTC or the driver rejects the source.
     pub fn load(self, source: &Source) -> Result<(), Error> {
-        self.0
-            .modules
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .get_or_load(self, source)
-            .map(drop)
+        self.lock_modules().get_or_load(self, source, None).map(drop)
+    }
+
+    /// Like [`Gpu::load`] for each source, but compiles on all cores.
+    ///
+    /// # Errors
+    /// If NVRTC or the driver rejects a source.
+    pub fn load_all(self, sources: &[&Source]) -> Result<(), Error> {
+        let queue = Mutex::new(sources.iter());
+        let next_source = || queue.lock().unwrap_or_else(PoisonError::into_inner).next();
+        let load_from_queue = || {
+            while let Some(source) = next_source() {
+                if !self.lock_modules().0.contains_key(source.name) {
+                    let code = self.compile(source)?;
+                    self.lock_modules().get_or_load(self, source, Some(code))?;
+                }
+            }
+            Ok(())
+        };
+
+        let cores = std::thread::available_parallelism().map_or(1, usize::from);
+        std::thread::scope(|scope| {
+            let threads: Vec<_> =
+                (0..cores.min(sources.len())).map(|_| scope.spawn(load_from_queue)).collect();
+            threads.into_iter().try_for_each(|it| it.join().unwrap_or_else(|it| resume_unwind(it)))
+        })
+    }
+
+    fn compile(self, source: &Source) -> Result<Vec<u8>, Error> {
+        self.libraries().compiler.compile_cached(source, self.properties().architecture)
+    }
+
+    fn lock_modules(self) -> MutexGuard<'static, LoadedModules> {
+        self.0.modules.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Calls [`Stream::launch`] on the compute stream.
@@ -164,9 +234,9 @@ impl Stream {
             return;
         }
 
-        let mut modules = self.gpu.0.modules.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut modules = self.gpu.lock_modules();
         let LoadedKernel { function, parameters } =
-            &unwrap_or_raise(modules.get_or_load(self.gpu, source))[name];
+            &unwrap_or_raise(modules.get_or_load(self.gpu, source, None))[name];
         assert_eq!(arguments.len(), parameters.len(), "wrong number of arguments for {name}");
 
         let encode_argument =
@@ -193,9 +263,13 @@ impl Stream {
         drop(modules);
 
         unwrap_or_raise(self.gpu.enter());
+        let describe = || {
+            let bytes = arguments.iter().map(|argument| argument.traffic() as u64).sum();
+            Work { name: name.into(), bytes, flops: 0 }
+        };
         // SAFETY: there is one value of the right type for each parameter, as checked above. The
         // driver copies the values.
-        let code = unsafe {
+        let enqueue = || unsafe {
             let launch = libraries.driver.cuLaunchKernel;
             launch(
                 function,
@@ -212,7 +286,7 @@ impl Stream {
                 null_mut(),
             )
         };
-        unwrap_or_raise(libraries.check(name, code));
+        unwrap_or_raise(libraries.check(name, self.traced(describe, enqueue)));
     }
 }
 

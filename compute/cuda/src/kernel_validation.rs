@@ -83,6 +83,7 @@ impl Gpu {
                 }
                 Some(format!("{call} failed: {}", message.lines().next().unwrap_or_default()))
             }
+            Err(Error::Unavailable(reason)) => Some(reason),
             Err(other) => other.raise(),
         };
 

@@ -1,4 +1,4 @@
-//! Bindings to NVIDIA's driver, NVRTC and cuBLAS. The libraries are loaded at run time, not linked.
+//! Bindings to NVIDIA's driver, NVRTC, cuBLASLt and cuDNN. They are loaded at run time, not linked.
 //!
 //! A [`Gpu`] has streams for compute, for communication with other GPUs, and for downloads. Calls
 //! only enqueue work. The host blocks in [`Buffer::read`] and [`Gpu::wait`].
@@ -13,6 +13,7 @@ mod blas;
 mod buffer;
 mod cache;
 mod compiler;
+mod cudnn;
 mod error;
 mod functions;
 mod gpu;
@@ -27,15 +28,16 @@ mod stream;
 pub mod testing;
 mod trace;
 
-pub use blas::Matrix;
+pub use blas::{Epilogue, Matrix};
 pub use buffer::{Buffer, Element};
 pub use compiler::{CompileOutput, Compiler, source_digest};
+pub use cudnn::{AttentionBuffers, AttentionPlan, AttentionShape, PackedSequences};
 pub use error::{Error, catch};
 pub use gpu::{Gpu, GpuProperties, MemoryUse, Precision};
-pub use kernel::{Argument, Grid};
+pub use kernel::{Argument, Grid, WithTraffic};
 pub use kernel_validation::RejectedKernel;
 pub use library::Libraries;
 pub use pinned::{Download, PinnedMemory};
-pub use source::Source;
+pub use source::{Source, override_sources};
 pub use stream::{Event, Stream};
 pub use trace::{Span, Work};

@@ -5,7 +5,7 @@ use std::ffi::{CStr, c_int};
 use std::mem::ManuallyDrop;
 use std::path::{Path, PathBuf};
 
-use cudarc::cublas::sys::libraryPropertyType as Property;
+use cudarc::cublaslt::sys::libraryPropertyType as Property;
 use cudarc::driver::sys::CUdevice_attribute as Attribute;
 
 use crate::compiler::Compiler;
@@ -66,12 +66,6 @@ impl Library {
     }
 
     fn open(path: &Path) -> Result<Self, String> {
-        // cuBLAS needs the cuBLASLt from the same directory. Some of NVIDIA's Python wheels do not
-        // tell the loader to look there, and `LD_LIBRARY_PATH` may hold a different cuBLASLt.
-        if let Some(major) = file_name(path).strip_prefix("libcublas.so.") {
-            preload_sibling(path, &format!("libcublasLt.so.{major}"));
-        }
-
         // SAFETY: NVIDIA's libraries may be opened at any time.
         let library = unsafe { libloading::Library::new(path) }
             .map_err(|error| error.source().map_or(error.to_string(), ToString::to_string))?;
@@ -215,7 +209,7 @@ impl Libraries {
             Ok((
                 version,
                 compiler,
-                find_compatible_library("cuBLAS", "libcublas", &folders, version)?,
+                find_compatible_library("cuBLAS", "libcublasLt", &folders, version)?,
             ))
         };
         let (cuda_version, compiler, cublas_library) =
@@ -233,7 +227,7 @@ impl Libraries {
         let version_parts = version_parts.map(|part| {
             let mut number = 0;
             // SAFETY: the call writes only to `number`.
-            unsafe { (cublas.cublasGetProperty)(part, &mut number) };
+            unsafe { (cublas.cublasLtGetProperty)(part, &mut number) };
             number.to_string()
         });
         let library_info = [

@@ -7,7 +7,7 @@
 use std::ops::Range;
 use std::ptr::null_mut;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use std::{io, slice, thread};
 
@@ -33,7 +33,7 @@ const DOWNLOAD_PRIORITY: i32 = 1;
 
 /// A GPU's pinned memory, in use or not.
 #[derive(Default)]
-pub(crate) struct PinnedPool {
+struct PinnedPool {
     regions: Vec<Arc<Region>>,
     /// Created on first use.
     download_stream: Option<Stream>,
@@ -112,7 +112,7 @@ impl Gpu {
 
     /// Returns a region of `bytes` that `accept` takes, creating one if necessary.
     fn find_region(self, bytes: usize, accept: impl Fn(&Region) -> bool) -> Arc<Region> {
-        let mut pool = self.0.pinned.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut pool = self.lock_state::<PinnedPool>();
         let found = pool.regions.iter().find(|it| it.len == bytes && accept(it)).cloned();
         pool.regions.retain(|region| {
             region.is_in_use.load(Ordering::Acquire)

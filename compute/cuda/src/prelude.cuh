@@ -16,14 +16,18 @@ struct bf16 {
 
     // To the nearest, and to the even one of two. NaN stays NaN.
     __device__ __forceinline__ void operator=(float x) {
+#if __CUDA_ARCH__ >= 800
+        asm("cvt.rn.bf16.f32 %0, %1;" : "=h"(bits) : "f"(x));
+#else
         unsigned all = __float_as_uint(x);
-        bits = (unsigned short)((x != x ? all | 0x400000 : all + 0x7fff + (all >> 16 & 1)) >> 16);
+        bits = (unsigned short)(x != x ? 0x7fff : (all + 0x7fff + (all >> 16 & 1)) >> 16);
+#endif
     }
 };
 
 INLINE float infinity() { return __uint_as_float(0x7f800000); }
 
-// For `Grid::each`: the statement after it runs for every i below n.
+// For `Grid::elementwise`: the statement after it runs for every i below n.
 #define EACH(i, n) \
     for (i64 i = (i64)blockIdx.x * blockDim.x + threadIdx.x; i < (n); i += (i64)gridDim.x * blockDim.x)
 
@@ -47,8 +51,63 @@ template <class T, class Combine> INLINE T over_block(T x, Combine combine) {
     x = over_warp(x, combine);
     if (threadIdx.x % 32 == 0) of_warps[threadIdx.x / 32] = x;
     __syncthreads();
-    x = of_warps[0];
-    for (unsigned warp = 1; warp < blockDim.x / 32; warp++) x = combine(x, of_warps[warp]);
+    const int warps = blockDim.x / 32, lane = threadIdx.x % 32;
+    if (warps <= 4) {
+        x = of_warps[0];
+        for (int warp = 1; warp < warps; warp++) x = combine(x, of_warps[warp]);
+    } else {
+        x = of_warps[lane < warps ? lane : 0];
+        for (int distance = 16; distance > 0; distance /= 2) {
+            const T other = __shfl_down_sync(~0u, x, distance);
+            if (lane + distance < warps) x = combine(x, other);
+        }
+        x = __shfl_sync(~0u, x, 0);
+    }
     __syncthreads();
     return x;
+}
+
+// 2 to the power of x in one instruction. Results below 2^-126 are 0.
+INLINE float fast_exp2(float x) {
+    float power;
+    asm("ex2.approx.ftz.f32 %0, %1;" : "=f"(power) : "f"(x));
+    return power;
+}
+
+INLINE float fast_exp(float x) { return fast_exp2(x * 1.44269504088896341f); }
+
+// 1 / x in one instruction.
+INLINE float fast_reciprocal(float x) {
+    float result;
+    asm("rcp.approx.ftz.f32 %0, %1;" : "=f"(result) : "f"(x));
+    return result;
+}
+
+INLINE void quarter_round(unsigned& a, unsigned& b, unsigned& c, unsigned& d) {
+    a += b, d ^= a, d = d << 16 | d >> 16;
+    c += d, b ^= c, b = b << 12 | b >> 20;
+    a += b, d ^= a, d = d << 8 | d >> 24;
+    c += d, b ^= c, b = b << 7 | b >> 25;
+}
+
+// One block of ChaCha8 (Bernstein 2008) with the key k. As in rand_chacha, the counter has 64 bits and the nonce is 0.
+INLINE void chacha8_block(unsigned (&x)[16], u64 counter, u64 k0, u64 k1, u64 k2, u64 k3) {
+#define WORDS(x) (unsigned)(x), (unsigned)((x) >> 32)
+    const unsigned start[16] = {0x61707865, 0x3320646e, 0x79622d32, 0x6b206574, WORDS(k0), WORDS(k1), WORDS(k2), WORDS(k3),
+                                WORDS(counter), 0, 0};
+#undef WORDS
+#pragma unroll
+    for (int word = 0; word < 16; word++) x[word] = start[word];
+    for (int twice = 0; twice < 4; twice++) {
+        quarter_round(x[0], x[4], x[8], x[12]);
+        quarter_round(x[1], x[5], x[9], x[13]);
+        quarter_round(x[2], x[6], x[10], x[14]);
+        quarter_round(x[3], x[7], x[11], x[15]);
+        quarter_round(x[0], x[5], x[10], x[15]);
+        quarter_round(x[1], x[6], x[11], x[12]);
+        quarter_round(x[2], x[7], x[8], x[13]);
+        quarter_round(x[3], x[4], x[9], x[14]);
+    }
+#pragma unroll
+    for (int word = 0; word < 16; word++) x[word] += start[word];
 }

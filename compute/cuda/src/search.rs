@@ -7,8 +7,9 @@ use std::path::{Path, PathBuf};
 /// The environment variable that lists the directories to search first.
 pub const LIBRARY_DIRS_ENV_VAR: &str = "COHORT_CUDA_LIBRARIES";
 
-/// Subdirectories of `site-packages/nvidia`. All CUDA 13 wheels except NCCL install into `cu13`.
-const WHEEL_DIRS: [&str; 4] = ["cu13", "cuda_nvrtc", "cublas", "nccl"];
+/// Subdirectories of `site-packages/nvidia`. All CUDA 13 wheels except NCCL and cuDNN install into
+/// `cu13`.
+const WHEEL_DIRS: [&str; 5] = ["cu13", "cuda_nvrtc", "cublas", "cudnn", "nccl"];
 /// The default prefix for the CUDA toolkit, and for pip outside a virtual environment.
 const SYSTEM_PREFIX: &str = "/usr/local";
 

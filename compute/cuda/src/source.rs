@@ -1,5 +1,53 @@
 //! Kernel source files, and a parser for their kernels' parameter types.
 
+use std::collections::HashMap;
+use std::path::Path;
+use std::sync::OnceLock;
+
+/// The files that precede every source.
+const PRELUDE_FILES: [(&str, &str); 3] = [
+    ("prelude.cuh", include_str!("prelude.cuh")),
+    ("tensor_cores.cuh", include_str!("tensor_cores.cuh")),
+    ("packs.cuh", include_str!("packs.cuh")),
+];
+/// Ends the definitions that the `source!` macro puts before a file's text.
+const HEADER_END: &str = "#line 1\n";
+
+/// The replacements for embedded files, by file name.
+static OVERRIDES: OnceLock<HashMap<String, String>> = OnceLock::new();
+
+/// Replaces each embedded `.cu` or `.cuh` file with the file of the same name in `folder`, so that
+/// a developer can try a kernel without a Rust build. Returns the names of the folder's files.
+///
+/// # Errors
+/// If the folder or one of its kernel files cannot be read.
+///
+/// # Panics
+/// If a source has been used before.
+pub fn override_sources(folder: &Path) -> std::io::Result<Vec<String>> {
+    let mut files = HashMap::new();
+    for entry in folder.read_dir()? {
+        let entry = entry?;
+        let name = entry.file_name().to_string_lossy().into_owned();
+        if name.ends_with(".cu") || name.ends_with(".cuh") {
+            files.insert(name, std::fs::read_to_string(entry.path())?);
+        }
+    }
+
+    let names = files.keys().cloned().collect();
+    assert!(OVERRIDES.set(files).is_ok(), "sources are replaced before their first use");
+    Ok(names)
+}
+
+fn find_override(file_name: &str) -> Option<&'static str> {
+    OVERRIDES.get_or_init(HashMap::new).get(file_name).map(String::as_str)
+}
+
+/// Returns the helpers that precede every source.
+pub(crate) fn prelude() -> String {
+    PRELUDE_FILES.map(|(name, text)| find_override(name).unwrap_or(text)).concat()
+}
+
 /// A CUDA C++ source file, which can use `prelude.cuh`. Each kernel must be declared literally as
 /// `KERNEL name(parameters)` at the start of a line. A parameter is an `Element` scalar, or a
 /// pointer to an `Element` or to `void`.
@@ -18,9 +66,21 @@ impl Source {
         Some(self.text.lines().next()?.strip_prefix("typedef ")?.split_once(" real;")?.0)
     }
 
+    /// Returns the name of the file, without the variant that follows it.
+    pub fn file_name(&self) -> &'static str {
+        self.name.split('<').next().unwrap_or_default()
+    }
+
+    /// Returns the code to compile: the text, unless [`override_sources`] has replaced the file.
+    pub(crate) fn code(&self) -> String {
+        let Some(replacement) = find_override(self.file_name()) else { return self.text.into() };
+        let header_len = self.text.find(HEADER_END).map_or(0, |start| start + HEADER_END.len());
+        [&self.text[..header_len], replacement].concat()
+    }
+
     /// Lists each kernel's name and parameter types.
     pub fn kernels(&self) -> impl Iterator<Item = (&'static str, Vec<String>)> + use<> {
-        let text = self.text;
+        let text = find_override(self.file_name()).unwrap_or(self.text);
         let real_type = self.real_type().unwrap_or("real");
         let starts = text.match_indices("KERNEL ");
         starts

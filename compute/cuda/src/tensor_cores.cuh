@@ -53,11 +53,4 @@ INLINE unsigned rounded_pair(float first, float second) {
     return pair;
 }
 
-// 2 to the power of x in one instruction. Results below 2^-126 are 0.
-INLINE float fast_exp2(float x) {
-    float power;
-    asm("ex2.approx.ftz.f32 %0, %1;" : "=f"(power) : "f"(x));
-    return power;
-}
-
 #endif

@@ -1,7 +1,7 @@
 //! Records when each kernel and library call runs on the GPU, with a pair of events around it.
 //! Tracing changes no result, and costs a few microseconds per call.
 
-use std::sync::{MutexGuard, PoisonError};
+use std::sync::MutexGuard;
 use std::time::Duration;
 
 use crate::gpu::Gpu;
@@ -35,7 +35,7 @@ pub struct Span {
     pub flops: u64,
 }
 
-pub(crate) struct Trace {
+struct Trace {
     origin: Event,
     calls: Vec<(Work, Stream, [Event; 2])>,
 }
@@ -66,7 +66,7 @@ impl Gpu {
     }
 
     fn lock_trace(self) -> MutexGuard<'static, Option<Trace>> {
-        self.0.trace.lock().unwrap_or_else(PoisonError::into_inner)
+        self.lock_state()
     }
 }
 

@@ -10,6 +10,7 @@ use rayon::prelude::*;
 use crate::flat::FlatBuffer;
 use crate::fused::{FusedOp, apply_op, as_mut_slice, as_slice, from_vec, op_input};
 use crate::gpu;
+use crate::linear::{Activation, linear, linear_transposed};
 use crate::parallel::{map_row_chunks, rows_per_chunk};
 use crate::stack::Stack;
 use crate::tensor::{class_ids, with_slice};
@@ -66,6 +67,27 @@ pub fn cross_entropy(
         apply_op(CrossEntropy { rows, group: group.clone(), stack }, [op_input(logits)]),
         correct_counts.into(),
     )
+}
+
+/// Returns the [`cross_entropy`] of a dense layer's output, which a GPU computes in one operation.
+/// `weight` is a flattened `[inputs, classes]`, or its transpose. A backward pass must start at the
+/// returned loss.
+pub fn output_loss(
+    x: Tensor<2>,
+    weight: Tensor<1>,
+    is_transposed: bool,
+    targets: &Tensor<1, Int>,
+    group: &TensorGroup,
+) -> (Tensor<1>, FlatBuffer) {
+    if let Some(gpu) = op_input(x.clone()).gpu() {
+        return gpu::output_loss(gpu, x, weight, is_transposed, &class_ids(targets), group);
+    }
+
+    let logits = match is_transposed {
+        true => linear_transposed(x, weight),
+        false => linear(x, weight, None, Activation::None, Stack::SINGLE),
+    };
+    cross_entropy(logits, targets, group, Stack::SINGLE)
 }
 
 /// Returns each row's largest logit across all ranks, and the number of correct predictions.

@@ -17,7 +17,7 @@ impl Device {
     pub fn numerics_version(&self) -> u32 {
         match self {
             Self::Cpu => 1,
-            Self::Gpu(_) => 2,
+            Self::Gpu(_) => 3,
         }
     }
 

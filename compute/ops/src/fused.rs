@@ -15,8 +15,9 @@ use burn::backend::flex::FlexTensor;
 use burn::backend::tensor::FloatTensor;
 use burn::backend::{Autodiff, Flex};
 use burn::tensor::{Tensor, TensorData};
-use cuda::Gpu;
+use cuda::{Buffer, Gpu};
 
+use crate::flat::FlatBuffer;
 use crate::gpu::{self, GradientFlag};
 use crate::matrices::{self, is_deferred};
 
@@ -57,8 +58,14 @@ pub(crate) trait FusedOp<const N: usize>: Clone + Debug + Send + 'static {
         None
     }
 
+    /// Returns a slot that receives the sum of the weight's earlier gradients, if the weight's
+    /// gradient is deferred. An operation that provides the slot returns the new sum as the gradient.
+    fn weight_gradient_sum(_saved: &mut Self::Saved) -> Option<&mut Option<Buffer>> {
+        None
+    }
+
     /// Runs the part of the backward pass that all input gradients share.
-    fn prepare_backward(&self, _saved: &mut Self::Saved, _gradient: &mut FlexTensor) {}
+    fn prepare_backward(&mut self, _saved: &mut Self::Saved, _gradient: &mut FlexTensor) {}
 }
 
 /// An input tensor with its number of dimensions erased from the type.
@@ -112,7 +119,7 @@ impl<O: FusedOp<N>, const N: usize> Backward<Flex, N> for FusedNode<O> {
         _checkpointer: &mut Checkpointer,
     ) {
         let mut gradient = contiguous(gradients.consume::<Flex>(&ops.node));
-        let Self { op, gradient_flags, lent_node } = self;
+        let Self { mut op, gradient_flags, lent_node } = self;
         let mut saved = ops.state;
         let lent_weight = lent_node.and_then(matrices::lent_values);
         if let (Some(lent_weight), Some(matrix)) = (lent_weight, O::saved_weight(&mut saved)) {
@@ -131,11 +138,16 @@ impl<O: FusedOp<N>, const N: usize> Backward<Flex, N> for FusedNode<O> {
             let mut saved = saved.clone();
             let gradient = gradient.clone();
             O::saved_weight(&mut saved).into_iter().for_each(release_tensor);
-            let compute_gradient = move || {
+            let compute_gradient = move |mut sum: FlatBuffer| {
+                if let Some((slot, gpu)) = O::weight_gradient_sum(&mut saved).zip(sum.gpu()) {
+                    *slot = Some(std::mem::take(&mut sum).into_gpu_buffer(gpu));
+                }
                 let needs_gradient = std::array::from_fn(|other| other == index);
                 let gradient =
                     op.backward(saved, gradient, needs_gradient).into_iter().nth(index).flatten();
-                Tensor::from_primitive::<Flex>(gradient.expect("the wanted gradient"))
+                let gradient = gradient.expect("the wanted gradient");
+                sum.accumulate(Tensor::<1>::from_primitive::<Flex>(gradient).into());
+                sum
             };
             matrices::store_deferred_gradient(parent.id, Box::new(compute_gradient));
         }

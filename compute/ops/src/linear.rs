@@ -152,13 +152,15 @@ impl Linear {
         let Self { activation, is_transposed, .. } = self;
         match inputs.iter().find_map(OpInput::gpu) {
             Some(gpu) => {
-                let op = gpu::linear::GpuLinear::new(
+                let [rows, input_width] = input_shape;
+                let sizes = [rows, input_width, weight_len / input_width];
+                let op = gpu::linear::GpuLinear {
                     gpu,
-                    input_shape,
-                    weight_len,
                     activation,
                     is_transposed,
-                );
+                    sizes,
+                    residual: None,
+                };
                 apply_op(op, inputs)
             }
             None => apply_op(self, inputs),
@@ -250,7 +252,7 @@ impl<const N: usize> FusedOp<N> for Linear {
         Some(&mut saved.weight)
     }
 
-    fn prepare_backward(&self, saved: &mut LinearState, gradient: &mut FlexTensor) {
+    fn prepare_backward(&mut self, saved: &mut LinearState, gradient: &mut FlexTensor) {
         activation_backward(saved.derivatives.take(), gradient);
     }
 }

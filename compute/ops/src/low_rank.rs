@@ -272,7 +272,7 @@ impl<const N: usize> FusedOp<N> for LoraLinear {
         gradients
     }
 
-    fn prepare_backward(&self, saved: &mut LoraState, gradient: &mut FlexTensor) {
+    fn prepare_backward(&mut self, saved: &mut LoraState, gradient: &mut FlexTensor) {
         activation_backward(saved.derivatives.take(), gradient);
     }
 }

@@ -14,10 +14,12 @@ use burn::backend::autodiff::NodeId;
 use burn::backend::flex::FlexTensor;
 use burn::tensor::Tensor;
 
+use crate::flat::FlatBuffer;
 use crate::fused::{OpInput, op_input};
 
-/// Computes the gradient of a matrix.
-pub type DeferredGradient = Box<dyn FnOnce() -> Tensor<1> + Send>;
+/// Computes the gradient of a matrix, and adds it to a sum, which may be empty. A GPU does both in
+/// one matrix product.
+pub type DeferredGradient = Box<dyn FnOnce(FlatBuffer) -> FlatBuffer + Send>;
 
 /// The registered matrices, keyed by their node in the autodiff graph.
 static REGISTRY: LazyLock<Mutex<HashMap<NodeId, MatrixEntry>>> = LazyLock::new(Mutex::default);

@@ -67,6 +67,11 @@ impl Sequences {
         self.0.starts.len() - 1
     }
 
+    /// Returns whether all sequences are equally long.
+    pub(crate) fn is_uniform(&self) -> bool {
+        self.total_rows() == self.count() * self.max_length()
+    }
+
     /// Returns the position of each row within its sequence.
     pub(crate) fn positions(&self) -> impl Iterator<Item = usize> {
         self.ranges().flat_map(|rows| 0..rows.len())
@@ -90,7 +95,7 @@ impl Sequences {
     /// Returns the GPU copy, uploading it on first use. Returns `None` if all sequences are equally
     /// long, because a kernel then needs only that length.
     pub(crate) fn to_gpu(&self, gpu: Gpu) -> Option<GpuSequences> {
-        if self.total_rows() == self.count() * self.max_length() {
+        if self.is_uniform() {
             return None;
         }
 

@@ -20,3 +20,17 @@ pub fn assert_thread_count_invariant(compute: impl Fn() -> (f64, Vec<f32>) + Syn
         assert!(run_with_threads(threads) == single_thread_result, "{threads} threads");
     }
 }
+
+/// Returns the largest difference relative to the largest expected value, or infinity if the
+/// lengths differ or a value is not finite.
+pub(crate) fn max_relative_error(actual: &[f32], expected: &[f32]) -> f32 {
+    if actual.len() != expected.len()
+        || actual.iter().chain(expected).any(|value| !value.is_finite())
+    {
+        return f32::INFINITY;
+    }
+
+    // The floor of 1e-3 avoids dividing by a value near zero.
+    let magnitude = expected.iter().fold(1e-3f32, |magnitude, value| magnitude.max(value.abs()));
+    actual.iter().zip(expected).fold(0f32, |largest, (a, b)| largest.max((a - b).abs())) / magnitude
+}

@@ -37,7 +37,7 @@ fn libraries_without_nvrtc(folder: &Path) -> PathBuf {
         cuda::library::Library::find("libm", &["libm.so.6"], &[], "").expect("found").path;
 
     std::fs::create_dir_all(&libraries).expect("a folder");
-    let links = ["libcuda.so.1", "libcublas.so.13"].map(|name| (mocks_dir.join(name), name));
+    let links = ["libcuda.so.1", "libcublasLt.so.13"].map(|name| (mocks_dir.join(name), name));
     for (file, name) in links.into_iter().chain([(libm_path, "libnvrtc.so.13")]) {
         std::os::unix::fs::symlink(file, libraries.join(name)).expect("linked");
     }
@@ -187,7 +187,7 @@ fn a_v100_uses_the_cuda_12_libraries() {
     link("libnvrtc.so.12").expect("linked");
 
     // Skip this case if the host has a real cuBLAS 12.
-    if cuda::library::Library::find("cuBLAS", &["libcublas.so.12"], &[], "").is_err() {
+    if cuda::library::Library::find("cuBLAS", &["libcublasLt.so.12"], &[], "").is_err() {
         let expected = ["(sm_70) needs the libraries of CUDA 12", "extra `cuda12`", "-cu12"];
         assert_one_line_error(
             &check_on_volta(&[&cuda12_dir, &mocks_dir]).expect_code(1),
@@ -195,7 +195,7 @@ fn a_v100_uses_the_cuda_12_libraries() {
         );
     }
 
-    link("libcublas.so.12").expect("linked");
+    link("libcublasLt.so.12").expect("linked");
     // The CUDA 13 NVRTC comes first in the search path, and would fail if it were chosen.
     let text =
         check_on_volta(&[&libraries_without_nvrtc(folder), &cuda12_dir]).expect_code(0).stdout;

@@ -23,7 +23,7 @@ const FAST_ATTENTION: &str = "fast_attention";
 const FAST_INSTRUCTIONS: [&str; 3] = ["HMMA", "LDSM", "LDGSTS"];
 
 fn sources() -> Vec<&'static Source> {
-    let training_sources = ops::gpu::SOURCES.iter().copied().chain([
+    let training_sources = ops::gpu::sources().into_iter().chain([
         &collective::nccl::SOURCE,
         &collective::nccl::BF16_SOURCE,
         &collective::nccl::PACK_SOURCE,

@@ -103,6 +103,7 @@ impl ForwardContext {
 }
 
 type ForwardFn = dyn Fn(&[Tensor<1>], BlockInput, &ForwardContext) -> Tensor<2> + Send;
+type LossFn = dyn Fn(&[Tensor<1>], Tensor<2>, &Tensor<1, Int>, &ForwardContext) -> Loss + Send;
 
 /// One segment of a model.
 pub struct Block {
@@ -115,6 +116,7 @@ pub struct Block {
     pub saved_values: usize,
     can_stack: bool,
     forward: Box<ForwardFn>,
+    fused_loss: Option<Box<LossFn>>,
 }
 
 impl Block {
@@ -129,12 +131,23 @@ impl Block {
             saved_values: 0,
             can_stack: false,
             forward: Box::new(forward),
+            fused_loss: None,
         }
     }
 
     /// Declares that the block passes [`ForwardContext::stack`] to all of its operations.
     pub(crate) fn stackable(self) -> Self {
         Self { can_stack: true, ..self }
+    }
+
+    /// Gives a head a way to compute its loss that is faster than scoring its output.
+    pub(crate) fn with_fused_loss(
+        self,
+        loss: impl Fn(&[Tensor<1>], Tensor<2>, &Tensor<1, Int>, &ForwardContext) -> Loss
+        + Send
+        + 'static,
+    ) -> Self {
+        Self { fused_loss: Some(Box::new(loss)), ..self }
     }
 
     /// Sets [`Block::saved_values`].
@@ -156,6 +169,20 @@ impl Block {
         context: &ForwardContext,
     ) -> Tensor<2> {
         (self.forward)(params, input, context)
+    }
+
+    /// Computes the [`Model::loss`] of a head. `input` has one row per target.
+    pub(crate) fn loss(
+        &self,
+        params: &[Tensor<1>],
+        input: BlockInput,
+        targets: &Tensor<1, Int>,
+        context: &ForwardContext,
+    ) -> Loss {
+        match &self.fused_loss {
+            Some(loss) => loss(params, input.features(), targets, context),
+            None => Model::loss(self.forward(params, input, context), targets, context),
+        }
     }
 }
 

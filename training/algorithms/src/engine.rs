@@ -13,9 +13,9 @@
 use std::ops::Range;
 
 use api_job::job::Recompute;
-use burn::tensor::Tensor;
+use burn::tensor::{Int, Tensor};
 
-use crate::block::{Block, CPU_TARGETS_PER_CHUNK, ForwardContext, Model, ParamSpec};
+use crate::block::{Block, CPU_TARGETS_PER_CHUNK, ForwardContext, Loss, Model, ParamSpec};
 use crate::parameters::ParamTable;
 use crate::sums::PendingLossSums;
 use data::{BlockInput, Microbatch, SequencePacking};
@@ -40,6 +40,10 @@ pub trait BlockHost {
 
     /// Adds to the gradient of an entry of the model's [`ParamTable`].
     fn add_gradient(&mut self, entry: usize, gradient: FlatBuffer);
+
+    /// Removes and returns what has been added to an entry's gradient, which may be nothing. The
+    /// pass adds to it inside a matrix product, and gives the sum to [`BlockHost::add_gradient`].
+    fn take_gradient(&mut self, entry: usize) -> FlatBuffer;
 
     /// Signals that all of a block's gradients have been added. Blocks finish last to first. An
     /// error aborts the pass.
@@ -169,12 +173,8 @@ impl Activations {
     ) -> Result<PendingLossSums, PassAbandoned> {
         let head = &model.blocks[self.blocks.end];
         let weights = host.weights(self.blocks.end)?;
-        Ok(self.compute_loss_in_chunks(
-            model,
-            batch,
-            |input| ((), head.forward(&weights, input, &self.context)),
-            |(), _| {},
-        ))
+        let score = |input, targets: &_| head.loss(&weights, input, targets, &self.context);
+        Ok(self.compute_loss_in_chunks(model, batch, score))
     }
 
     /// Backpropagates the *summed* loss, last block first. Parameter gradients go to `host`, or
@@ -191,7 +191,8 @@ impl Activations {
         host: &mut dyn BlockHost,
         mut deferred_gradients: Option<&mut DeferredGradients>,
     ) -> Result<(Option<Tensor<2>>, Option<PendingLossSums>), PassAbandoned> {
-        let should_defer = deferred_gradients.is_some();
+        // A GPU also postpones its gradients to the end of their block, to add them in place.
+        let should_defer = deferred_gradients.is_some() || self.is_on_gpu();
         let mut emit_gradients = |block, param_gradients, host: &mut dyn BlockHost| {
             let mut immediate_gradients = DeferredGradients::default();
             deferred_gradients
@@ -254,17 +255,23 @@ impl Activations {
     ) -> (Tensor<2>, ParamGradients, PendingLossSums) {
         let mut input_gradients = Vec::new();
         let mut weight_gradients = vec![FlatBuffer::default(); weights.len()];
-        let forward = |input| {
-            let head = self.blocks.end;
-            BlockGraph::compute(model, head, head, weights.clone(), input, &self.context, false)
-        };
-        let sums = self.compute_loss_in_chunks(model, batch, forward, |graph, loss| {
-            // The head's graph retains its matrices, so none are lent, and no gradient is deferred.
-            let (input, param_gradients) = graph.backward(model, loss, Vec::new(), false);
+        let head = self.blocks.end;
+        let sums = self.compute_loss_in_chunks(model, batch, |input, targets| {
+            let score = |weights: &[Tensor<1>], input| {
+                model.blocks[head].loss(weights, input, targets, &self.context)
+            };
+            // The head's graph retains its matrices, so none are lent.
+            let (graph, loss) =
+                BlockGraph::record(model, head, head, weights.clone(), input, false, score);
+            let (input, param_gradients) =
+                graph.backward(model, loss.sum.clone(), Vec::new(), self.is_on_gpu());
+
             input_gradients.extend(input.map(FlatBuffer::from));
             for (param, gradient) in param_gradients {
-                weight_gradients[param].accumulate(gradient.tensor().into());
+                weight_gradients[param] =
+                    gradient.add_to(std::mem::take(&mut weight_gradients[param]));
             }
+            loss
         });
 
         let param_gradients =
@@ -286,14 +293,12 @@ impl Activations {
         (gradient.reshape(self.output.dims()), param_gradients, sums)
     }
 
-    /// For each chunk of targets, calls `forward` to compute logits from the head's input, then
-    /// passes the loss to `on_loss`.
-    fn compute_loss_in_chunks<T>(
+    /// Calls `score` with the head's input and the targets of each chunk, and adds up the losses.
+    fn compute_loss_in_chunks(
         &self,
         model: &Model,
         batch: &Microbatch,
-        forward: impl Fn(BlockInput) -> (T, Tensor<2>),
-        mut on_loss: impl FnMut(T, Tensor<1>),
+        mut score: impl FnMut(BlockInput, &Tensor<1, Int>) -> Loss,
     ) -> PendingLossSums {
         let [target_count] = batch.targets.dims();
         let [samples, features] = self.output.dims();
@@ -314,16 +319,17 @@ impl Activations {
 
         let mut sums = PendingLossSums::new(batch);
         for (input, targets) in inputs.into_iter().zip(batch.targets.clone().split(chunk_size, 0)) {
-            let (forward_state, logits) = forward(BlockInput::Features(input));
-            let loss = Model::loss(logits, &targets, &self.context);
-            sums.add(&loss);
-            on_loss(forward_state, loss.sum);
+            sums.add(&score(BlockInput::Features(input), &targets));
         }
         sums
     }
 
+    fn is_on_gpu(&self) -> bool {
+        FlatBuffer::from(self.output()).is_on_device()
+    }
+
     fn targets_per_chunk(&self, model: &Model) -> usize {
-        if !FlatBuffer::from(self.output()).is_on_device() {
+        if !self.is_on_gpu() {
             // A stack is one chunk, because each of its microbatches is (see `Model::can_stack`).
             return CPU_TARGETS_PER_CHUNK * self.context.stack.microbatches();
         }
@@ -352,10 +358,14 @@ enum Gradient {
 }
 
 impl Gradient {
-    fn tensor(self) -> Tensor<1> {
+    /// Returns `sum` plus this gradient. An empty sum counts as zeros.
+    fn add_to(self, mut sum: FlatBuffer) -> FlatBuffer {
         match self {
-            Self::Computed(gradient) => gradient,
-            Self::Postponed(compute) => compute(),
+            Self::Computed(gradient) => {
+                sum.accumulate(gradient.into());
+                sum
+            }
+            Self::Postponed(add_to) => add_to(sum),
         }
     }
 }
@@ -369,7 +379,14 @@ impl DeferredGradients {
         for (index, gradients) in self.0 {
             for (param, gradient) in gradients {
                 let entry = table.blocks[index][param];
-                host.add_gradient(entry, table.entries[entry].to_flat(gradient.tensor()));
+                let adds_in_place = matches!(gradient, Gradient::Postponed(_))
+                    && table.entries[entry].has_block_layout();
+                let sum =
+                    if adds_in_place { host.take_gradient(entry) } else { FlatBuffer::default() };
+                host.add_gradient(
+                    entry,
+                    table.entries[entry].to_flat(gradient.add_to(sum).into_tensor()),
+                );
             }
             host.finish_block(index)?;
         }
@@ -385,10 +402,25 @@ impl BlockGraph {
         index: usize,
         first_block: usize,
         weights: Vec<Tensor<1>>,
-        mut input: BlockInput,
+        input: BlockInput,
         context: &ForwardContext,
         omits_matrices: bool,
     ) -> (Self, Tensor<2>) {
+        let forward =
+            |weights: &[Tensor<1>], input| model.blocks[index].forward(weights, input, context);
+        Self::record(model, index, first_block, weights, input, omits_matrices, forward)
+    }
+
+    /// Like [`Self::compute`], but runs `forward` on the block's tracked weights and input.
+    fn record<T>(
+        model: &Model,
+        index: usize,
+        first_block: usize,
+        weights: Vec<Tensor<1>>,
+        mut input: BlockInput,
+        omits_matrices: bool,
+        forward: impl FnOnce(&[Tensor<1>], BlockInput) -> T,
+    ) -> (Self, T) {
         let Block { params, frozen, .. } = &model.blocks[index];
         // A block with frozen weights trains only adapters. These are small, so the graph retains
         // them. Either way, the weights that it omits come first in `weights`.
@@ -441,7 +473,7 @@ impl BlockGraph {
             }
         }
 
-        let output = model.blocks[index].forward(&tracked_weights, input, context);
+        let output = forward(&tracked_weights, input);
         (Self { block: index, weights: tracked_weights, input_leaf, omits_matrices }, output)
     }
 

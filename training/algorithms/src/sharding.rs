@@ -99,6 +99,11 @@ impl ParamEntry {
             .into_tensor()
     }
 
+    /// Returns whether the flat buffers hold the elements in the order that blocks use.
+    pub(crate) fn has_block_layout(&self) -> bool {
+        self.local_segment_widths().is_none()
+    }
+
     /// Returns this rank's width for each segment, or `None` if the block and flat layouts are
     /// identical.
     fn local_segment_widths(&self) -> Option<Vec<usize>> {

@@ -102,6 +102,10 @@ impl BlockHost for InMemoryHost {
         self.gradients[entry].accumulate(gradient);
     }
 
+    fn take_gradient(&mut self, entry: usize) -> FlatBuffer {
+        std::mem::take(&mut self.gradients[entry])
+    }
+
     fn finish_block(&mut self, _block: usize) -> Result<(), PassAbandoned> {
         Ok(())
     }

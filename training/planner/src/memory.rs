@@ -193,13 +193,7 @@ fn stage_memory(
     let logits = if is_cpu {
         F32_BYTES * tokens.min(CPU_TARGETS_PER_CHUNK as f64) * classes
     } else {
-        // The tensor cores need a multiple of 8 columns, so other logits also exist padded.
-        let is_padded = workload.precision != Precision::F32 && classes % 8.0 != 0.0;
-        let logit_copies = 1.0 + amount_if(is_padded, 1.0);
-        logit_copies
-            * operand_bytes
-            * tokens.min(gpu_targets_per_chunk(classes as usize) as f64)
-            * classes
+        operand_bytes * tokens.min(gpu_targets_per_chunk(classes as usize) as f64) * classes
     };
 
     // A GPU concatenates gradients before adding or sending them, and receives into a separate

@@ -208,7 +208,7 @@ fn describe_host(libraries: &Libraries) -> CheckResult {
     };
 
     let mut host = HostInfo::default();
-    for library in libraries.library_info().clone() {
+    for library in libraries.library_info().iter().chain(libraries.cudnn_info()).cloned() {
         host.libraries.push(library_info(library.name, library.version, library.path));
     }
     match Nccl::open(libraries) {
@@ -253,7 +253,7 @@ fn check_serving(gpu: Gpu) -> CheckResult {
 }
 
 fn check_operations(gpu: Gpu) -> CheckResult {
-    for source in ops::gpu::SOURCES {
+    for source in ops::gpu::sources() {
         emit_event(&CheckEvent::Started(format!("loading {}", source.name)));
         gpu.load(source)?;
     }

@@ -98,7 +98,10 @@ fn gpu_fingerprint(gpu: cuda::Gpu, precision_suffix: &str) -> String {
     let cuda::GpuProperties { name, architecture, multiprocessors, .. } = gpu.properties();
     let [_driver, nvrtc, cublas] =
         gpu.libraries().library_info().each_ref().map(|library| &library.version);
-    let kernels = cuda::source_digest(&[ops::gpu::SOURCES, &[&nccl::SOURCE]].concat()).to_hex();
+    let kernels =
+        cuda::source_digest(&[ops::gpu::sources(), vec![&nccl::SOURCE]].concat()).to_hex();
+    let cudnn =
+        ops::gpu::cudnn_in_use(gpu).map_or(String::new(), |it| format!(" cudnn={}", it.version));
 
     let format_variable = |name: &&str| Some(format!(" {name}={}", std::env::var(name).ok()?));
     let variables: String = CUBLAS_VARIABLES.iter().filter_map(format_variable).collect();
@@ -110,7 +113,7 @@ fn gpu_fingerprint(gpu: cuda::Gpu, precision_suffix: &str) -> String {
     };
 
     format!(
-        "cuda {name} sm_{architecture}x{multiprocessors}{precision_suffix} cublas={cublas}{variables} nvrtc={nvrtc} kernels={}{rejected_kernels}",
+        "cuda {name} sm_{architecture}x{multiprocessors}{precision_suffix} cublas={cublas}{variables} nvrtc={nvrtc} kernels={}{cudnn}{rejected_kernels}",
         &kernels[..12]
     )
 }

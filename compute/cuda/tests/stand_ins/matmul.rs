@@ -1,20 +1,22 @@
-//! Tests the mock cuBLAS.
+//! Tests the mock cuBLASLt.
 
 use std::ffi::c_void;
 use std::ptr::null_mut;
 
-use cuda::{Buffer, Gpu, Matrix, Precision};
+use cuda::{Buffer, Epilogue, Gpu, Matrix, Precision};
 use half::bf16;
 
 use crate::{assert_passes, assert_rejected, open_gpu, raw};
 
-/// The raw cuBLAS arguments for `C = A · B` with 2×2 matrices.
+/// The raw cuBLASLt arguments for `C = A · B` with 2×2 matrices.
 struct GemmCall {
     handle: *mut c_void,
+    stream: *mut c_void,
+    workspace_address: u64,
     a_address: u64,
     /// A `cudaDataType`: 0 is f32, and 14 is bf16.
     a_type: i32,
-    a_leading_dim: i32,
+    a_leading_dim: i64,
     b: Buffer,
     c: Buffer,
     _a_buffer: Buffer,
@@ -25,10 +27,11 @@ impl GemmCall {
         let a = gpu.upload(&[1f32, 2.0, 3.0, 4.0]);
         let b = gpu.upload(&[5f32, 6.0, 7.0, 8.0]);
         let mut handle: *mut c_void = null_mut();
-        assert_eq!(raw!(cublasCreate_v2(&raw mut handle)), 0);
-        assert_eq!(raw!(cublasSetStream_v2(handle, gpu.compute_stream().as_raw())), 0);
+        assert_eq!(raw!(cublasLtCreate(&raw mut handle)), 0);
         Self {
             handle,
+            stream: gpu.compute_stream().as_raw(),
+            workspace_address: 0,
             a_address: a.address(),
             a_type: 0,
             a_leading_dim: 2,
@@ -42,15 +45,23 @@ impl GemmCall {
     fn run(&self) -> i32 {
         let alpha = 1f32;
         let beta = 0f32;
-        // The arguments are: no transposes and the sizes m, n, k; for each matrix, its address,
-        // type, leading dimension and batch stride; one batch, CUBLAS_COMPUTE_32F (68) and the
-        // default algorithm (-1).
-        raw!(cublasGemmStridedBatchedEx(
-            self.handle, 0, 0, 2, 2, 2, &raw const alpha,
-            self.a_address, self.a_type, self.a_leading_dim, 0i64,
-            self.b.address(), 0, 2, 0i64, &raw const beta,
-            self.c.address(), 0, 2, 0i64,
-            1, 68, -1
+        let [mut a, mut dense, mut operation, mut preference] = [null_mut::<c_void>(); 4];
+        raw!(cublasLtMatrixLayoutCreate(&raw mut a, self.a_type, 2u64, 2u64, self.a_leading_dim));
+        raw!(cublasLtMatrixLayoutCreate(&raw mut dense, 0, 2u64, 2u64, 2i64));
+        // 68 is CUBLAS_COMPUTE_32F.
+        raw!(cublasLtMatmulDescCreate(&raw mut operation, 68, 0));
+        raw!(cublasLtMatmulPreferenceCreate(&raw mut preference));
+
+        // A proposal starts with its algorithm.
+        let mut proposal = [0u64; 12];
+        let mut count = 0;
+        raw!(cublasLtMatmulAlgoGetHeuristic(
+            self.handle, operation, a, dense, dense, dense, preference, 1, proposal.as_mut_ptr(), &raw mut count
+        ));
+        raw!(cublasLtMatmul(
+            self.handle, operation, &raw const alpha, self.a_address, a, self.b.address(), dense,
+            &raw const beta, self.c.address(), dense, self.c.address(), dense,
+            proposal.as_ptr(), self.workspace_address, 0usize, self.stream
         ))
     }
 }
@@ -109,6 +120,20 @@ fn matmul_handles_odd_sizes_and_transposed_operands() {
 }
 
 #[test]
+fn matmul_adds_its_epilogue_and_leaves_the_padding_alone() {
+    let gpu = open_gpu(0);
+    let left = Matrix::padded(gpu.upload(&[1f32, f32::NAN, 2.0, f32::NAN]), 1, 2);
+    let right = Matrix::new(gpu.upload(&[3f32, 4.0]), 2);
+    let out = gpu.upload(&[-1f32; 6]);
+    let epilogue = Epilogue {
+        addend: Some(gpu.upload(&[10f32, 20.0, 0.0, 30.0, 40.0, 0.0])),
+        bias: Some(gpu.upload(&[100f32, 200.0])),
+    };
+    gpu.matmul_with([&left, &right], &Matrix::padded(out.clone(), 2, 3), epilogue);
+    assert_eq!(out.read(), [113.0, 224.0, -1.0, 136.0, 248.0, -1.0]);
+}
+
+#[test]
 fn tf32_keeps_eleven_bits() {
     let gpu = open_gpu(0);
     let operands = [vec![1024.25f32, 1024.75], vec![1.0]].map(|it| Matrix::new(gpu.upload(&it), 1));
@@ -146,11 +171,10 @@ fn rejects_invalid_arguments() {
     });
 
     assert_passes(&[], "the workspace is not aligned", || {
-        let gemm = GemmCall::new(open_gpu(0));
-        assert_eq!(raw!(cublasSetWorkspace_v2(gemm.handle, gemm.a_address + 4, 4usize)), 7);
+        assert_eq!(status_with(|it| it.workspace_address = it.a_address + 4), 7);
     });
 
-    assert_rejected("CUBLAS_STATUS_INVALID_VALUE", "C overlaps a factor", |gpu| {
+    assert_rejected("CUBLAS_STATUS_INVALID_VALUE", "D overlaps a factor", |gpu| {
         let values = gpu.zeros::<f32>(4);
         gpu.matmul([&Matrix::new(values.clone(), 2); 2], &values, false);
     });

@@ -1,11 +1,13 @@
 //! Tiled causal attention on a GPU. The backward pass recomputes the scores, so only the output and
 //! one log-sum-exp per row and head are saved with the input. These generic kernels support any
-//! type and head size; [`fast_attention`] has the tensor core versions.
+//! type and head size; [`fast_attention`] has the tensor core versions, and [`CudnnAttention`] is
+//! faster still.
 
 use burn::backend::flex::FlexTensor;
 use burn::tensor::Tensor;
-use cuda::{Argument, Buffer, Gpu, Grid, Source};
+use cuda::{Argument, Buffer, Gpu, Grid, Source, Work};
 
+use super::cudnn_attention::CudnnAttention;
 use super::{
     CheckCase, GpuValues, TypedSources, computes_in_bf16, fast_attention, to_compute_values, typed,
     wrap_tensor,
@@ -35,8 +37,6 @@ pub(super) struct AttentionKernels {
     pub forward: TileKernel,
     pub d_queries: TileKernel,
     pub d_keys: TileKernel,
-    /// Required matrix alignment, in bytes.
-    pub alignment: u64,
 }
 
 impl AttentionKernels {
@@ -54,17 +54,23 @@ impl AttentionKernels {
             forward: TileKernel { name: forward, rows: TILE_SIZE, columns },
             d_queries: TileKernel { name: d_queries, rows: TILE_SIZE, columns },
             d_keys: TileKernel { name: "attention_d_keys", rows: TILE_SIZE, columns: TILE_SIZE },
-            alignment: 1,
         }
     }
 }
 
+/// The code that computes attention.
+#[derive(Clone, Debug)]
+pub(super) enum AttentionBackend {
+    Kernels(AttentionKernels),
+    Cudnn(CudnnAttention),
+}
+
 #[derive(Clone, Debug)]
 pub(crate) struct GpuAttention {
-    gpu: Gpu,
-    sequences: Sequences,
-    heads: HeadLayout,
-    kernels: AttentionKernels,
+    pub(super) gpu: Gpu,
+    pub(super) sequences: Sequences,
+    pub(super) heads: HeadLayout,
+    pub(super) backend: AttentionBackend,
 }
 
 /// State saved for the backward pass.
@@ -79,33 +85,25 @@ pub(crate) struct AttentionState {
 impl GpuAttention {
     /// Creates the operation with the fastest kernels verified on this GPU.
     pub(crate) fn new(gpu: Gpu, sequences: Sequences, heads: HeadLayout) -> Self {
-        let fast_kernels = fast_attention::verified_kernels(gpu, heads.head_dim);
-        Self::with_kernels(
-            fast_kernels.unwrap_or_else(|| AttentionKernels::generic(gpu, heads.head_dim)),
-            gpu,
-            sequences,
-            heads,
-        )
-    }
-
-    pub(super) fn with_kernels(
-        kernels: AttentionKernels,
-        gpu: Gpu,
-        sequences: Sequences,
-        heads: HeadLayout,
-    ) -> Self {
-        Self { gpu, sequences, heads, kernels }
+        let own_kernels = || {
+            let fast_kernels = fast_attention::verified_kernels(gpu, heads.head_dim);
+            let generic_kernels = || AttentionKernels::generic(gpu, heads.head_dim);
+            AttentionBackend::Kernels(fast_kernels.unwrap_or_else(generic_kernels))
+        };
+        let cudnn = CudnnAttention::new(gpu, &sequences, heads).map(AttentionBackend::Cudnn);
+        Self { gpu, sequences, heads, backend: cudnn.unwrap_or_else(own_kernels) }
     }
 
     /// Launches one thread block per tile for `head_count` heads. The dimensions are passed after
     /// `buffers`.
     fn launch(
         &self,
+        source: &Source,
         TileKernel { name, rows, columns }: TileKernel,
         head_count: usize,
         buffers: &[&dyn Argument],
     ) {
-        let Self { gpu, sequences, heads, kernels } = self;
+        let Self { gpu, sequences, heads, .. } = self;
         let starts = sequences.to_gpu(*gpu).map(|it| it.starts);
         let max_length = sequences.max_length();
         let tiles = sequences.count() * head_count * max_length.div_ceil(rows);
@@ -119,46 +117,68 @@ impl GpuAttention {
             &heads.head_dim,
             &heads.scale(),
         ];
-        gpu.launch(kernels.source, name, grid, &[buffers, &sizes].concat());
+        gpu.launch(source, name, grid, &[buffers, &sizes].concat());
     }
 
-    /// Copies a misaligned view. Falling back to other kernels would make the results depend on the
-    /// address.
-    fn ensure_aligned(&self, values: GpuValues) -> GpuValues {
-        match &values {
-            GpuValues::Bf16(buffer) if buffer.address() % self.kernels.alignment != 0 => {
-                values.deep_copy()
-            }
-            _ => values,
-        }
+    /// Runs one of cuDNN's passes. `products` counts the matrix products that the pass needs.
+    fn trace_cudnn(&self, name: &str, products: usize, run: impl FnOnce()) {
+        let describe = || {
+            let scores: usize = self.sequences.ranges().map(|rows| rows.len().pow(2) / 2).sum();
+            let flops = 2 * products * scores * self.heads.query_width();
+            Work { name: name.into(), bytes: 0, flops: flops as u64 }
+        };
+        self.gpu.compute_stream().traced(describe, run);
     }
 
     pub(super) fn attend(&self, qkv: GpuValues) -> AttentionState {
-        let qkv = self.ensure_aligned(qkv);
+        let qkv = qkv.into_aligned();
         let rows = self.sequences.total_rows();
         let heads = self.heads;
         assert_eq!(qkv.len(), rows * heads.qkv_width(), "the sequences must cover all rows");
         let out = qkv.uninit_like(rows * heads.query_width());
-        let log_sum_exp: Buffer = self.gpu.alloc_uninit(rows * heads.query_heads);
-        self.launch(self.kernels.forward, heads.query_heads, &[&out, &log_sum_exp, &qkv]);
+
+        let log_sum_exp: Buffer;
+        match &self.backend {
+            AttentionBackend::Kernels(AttentionKernels { source, forward, .. }) => {
+                log_sum_exp = self.gpu.alloc_uninit(rows * heads.query_heads);
+                self.launch(source, *forward, heads.query_heads, &[&out, &log_sum_exp, &qkv]);
+            }
+            AttentionBackend::Cudnn(cudnn) => {
+                log_sum_exp = self.gpu.alloc_uninit(cudnn.log_sum_exp_len(&self.sequences));
+                let [qkv, out] = [&qkv, &out].map(|values| values.clone().into_bf16());
+                let run = || cudnn.run(self, [&qkv, &out], &log_sum_exp, None);
+                self.trace_cudnn("cudnn_attention", 2, run);
+            }
+        }
         AttentionState { qkv, out, log_sum_exp }
     }
 
     /// Computes the gradient of the QKV input.
     pub(super) fn input_gradient(&self, state: &AttentionState, d_out: GpuValues) -> GpuValues {
         let AttentionState { qkv, out, log_sum_exp } = state;
-        let d_out = self.ensure_aligned(d_out);
-        let Self { kernels, heads, .. } = self;
+        let d_out = d_out.into_aligned();
         let d_qkv = qkv.uninit_like(qkv.len());
-        // One value per row and head, which the first kernel writes and the second reads.
-        let means: Buffer = self.gpu.alloc_uninit(log_sum_exp.len());
 
-        self.launch(
-            kernels.d_queries,
-            heads.query_heads,
-            &[&d_qkv, &means, qkv, out, &d_out, log_sum_exp],
-        );
-        self.launch(kernels.d_keys, heads.kv_heads, &[&d_qkv, &means, qkv, &d_out, log_sum_exp]);
+        match &self.backend {
+            AttentionBackend::Kernels(AttentionKernels { source, d_queries, d_keys, .. }) => {
+                let HeadLayout { query_heads, kv_heads, .. } = self.heads;
+                // One value per row and head, which the first kernel writes and the second reads.
+                let means: Buffer = self.gpu.alloc_uninit(log_sum_exp.len());
+                self.launch(
+                    source,
+                    *d_queries,
+                    query_heads,
+                    &[&d_qkv, &means, qkv, out, &d_out, log_sum_exp],
+                );
+                self.launch(source, *d_keys, kv_heads, &[&d_qkv, &means, qkv, &d_out, log_sum_exp]);
+            }
+            AttentionBackend::Cudnn(cudnn) => {
+                let [qkv, out, d_out, d_qkv] =
+                    [qkv, out, &d_out, &d_qkv].map(|values| values.clone().into_bf16());
+                let run = || cudnn.run(self, [&qkv, &out], log_sum_exp, Some([&d_out, &d_qkv]));
+                self.trace_cudnn("cudnn_attention_backward", 5, run);
+            }
+        }
         d_qkv
     }
 }

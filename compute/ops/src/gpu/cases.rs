@@ -7,7 +7,7 @@ use cuda::{Gpu, Precision};
 use crate::device::Device;
 use crate::flat::FlatBuffer;
 use crate::hook::with_gradient;
-use crate::testing::seeded_noise;
+use crate::testing::{max_relative_error, seeded_noise};
 
 /// An operation with fixed sizes, to be compared between GPU and CPU.
 pub struct CheckCase {
@@ -17,8 +17,11 @@ pub struct CheckCase {
     uses_bf16: bool,
     is_exact: bool,
     input_lengths: Vec<usize>,
-    run: Box<dyn Fn(Vec<Tensor<1>>) -> Tensor<2>>,
+    run: Box<RunFn>,
 }
+
+/// Computes a case's results from its inputs and a source of random gradients for its output.
+type RunFn = dyn Fn(Vec<FlatBuffer>, &dyn Fn(usize) -> FlatBuffer) -> Vec<FlatBuffer>;
 
 /// The result of comparing a GPU with the CPU.
 #[derive(Clone, Debug)]
@@ -42,6 +45,7 @@ impl CheckResult {
 pub fn check_cases() -> Vec<CheckCase> {
     let cases_by_op = [
         super::cross_entropy::check_cases(),
+        super::output_loss::check_cases(),
         super::optimizer::check_cases(),
         super::linear::check_cases(),
         super::low_rank::check_cases(),
@@ -65,6 +69,36 @@ impl CheckCase {
         input_lengths: &[usize],
         run: impl Fn(Vec<Tensor<1>>) -> Tensor<2> + 'static,
     ) -> Self {
+        // The results are the output, followed by each input's gradient.
+        Self::with_run(name, input_lengths, move |inputs, random_gradient| {
+            let make_leaf = |input: FlatBuffer| input.into_tensor().autodiff().require_grad();
+            let leaves: Vec<Tensor<1>> = inputs.into_iter().map(make_leaf).collect();
+            let output = run(leaves.clone());
+            let output_values = FlatBuffer::from(output.clone());
+
+            let seed = random_gradient(output_values.len()).into_tensor().reshape(output.dims());
+            let mut gradients = with_gradient(output, seed).backward();
+            let gradient = |leaf: &Tensor<1>| {
+                leaf.grad_remove(&mut gradients).map(FlatBuffer::from).unwrap_or_default()
+            };
+            [output_values].into_iter().chain(leaves.iter().map(gradient)).collect()
+        })
+    }
+
+    /// Creates a case that compares each buffer that `run` returns, and differentiates nothing.
+    pub(super) fn with_results(
+        name: impl Into<String>,
+        input_lengths: &[usize],
+        run: impl Fn(Vec<FlatBuffer>) -> Vec<FlatBuffer> + 'static,
+    ) -> Self {
+        Self::with_run(name, input_lengths, move |inputs, _| run(inputs))
+    }
+
+    fn with_run(
+        name: impl Into<String>,
+        input_lengths: &[usize],
+        run: impl Fn(Vec<FlatBuffer>, &dyn Fn(usize) -> FlatBuffer) -> Vec<FlatBuffer> + 'static,
+    ) -> Self {
         Self {
             name: name.into(),
             uses_matmul: false,
@@ -73,20 +107,6 @@ impl CheckCase {
             input_lengths: input_lengths.to_vec(),
             run: Box::new(run),
         }
-    }
-
-    /// Creates a case for a non-differentiable operation.
-    pub(super) fn without_gradient(
-        name: impl Into<String>,
-        input_lengths: &[usize],
-        run: impl Fn(Vec<FlatBuffer>) -> Vec<FlatBuffer> + 'static,
-    ) -> Self {
-        Self::new(name, input_lengths, move |inputs| {
-            let outputs =
-                FlatBuffer::concat(run(inputs.into_iter().map(FlatBuffer::from).collect()));
-            let shape = [1, outputs.len()];
-            outputs.into_tensor().reshape(shape)
-        })
     }
 
     /// Requires the GPU to match the CPU exactly.
@@ -140,9 +160,8 @@ impl CheckCase {
         CheckResult { max_error: differences.fold(0.0, f32::max), tolerance, stayed_on_gpu }
     }
 
-    /// Returns the output, followed by each input's gradient.
     fn run_on(&self, device: Device, round_input: bool) -> Vec<FlatBuffer> {
-        let random_tensor = |name: &str, len: usize| {
+        let random_buffer = |name: &str, len: usize| {
             // Use an offset view, because real parameters are packed together and can start at any
             // element.
             let mut buffer = FlatBuffer::from(seeded_noise(name, len + 1));
@@ -150,41 +169,11 @@ impl CheckCase {
                 buffer = buffer.round_to_bf16(&device);
             }
             buffer.move_to(&device);
-            buffer.view(1..len + 1).into_tensor()
+            buffer.view(1..len + 1)
         };
 
-        let make_leaf = |(index, len): (usize, &usize)| {
-            random_tensor(&format!("input {index}"), *len).autodiff().require_grad()
-        };
-        let leaves: Vec<Tensor<1>> = self.input_lengths.iter().enumerate().map(make_leaf).collect();
-
-        let output = (self.run)(leaves.clone());
-        let output_values = FlatBuffer::from(output.clone());
-        let shape = output.dims();
-        if !output.is_autodiff() {
-            return vec![output_values];
-        }
-
-        let mut gradients =
-            with_gradient(output, random_tensor("gradient", output_values.len()).reshape(shape))
-                .backward();
-        let gradient = |leaf: &Tensor<1>| {
-            leaf.grad_remove(&mut gradients).map(FlatBuffer::from).unwrap_or_default()
-        };
-        [output_values].into_iter().chain(leaves.iter().map(gradient)).collect()
+        let inputs = self.input_lengths.iter().enumerate();
+        let inputs = inputs.map(|(index, len)| random_buffer(&format!("input {index}"), *len));
+        (self.run)(inputs.collect(), &|len| random_buffer("gradient", len))
     }
-}
-
-/// Returns the largest difference relative to the largest expected value, or infinity if the
-/// lengths differ or a value is not finite.
-pub(super) fn max_relative_error(actual: &[f32], expected: &[f32]) -> f32 {
-    if actual.len() != expected.len()
-        || actual.iter().chain(expected).any(|value| !value.is_finite())
-    {
-        return f32::INFINITY;
-    }
-
-    // The floor of 1e-3 avoids dividing by a value near zero.
-    let magnitude = expected.iter().fold(1e-3f32, |magnitude, value| magnitude.max(value.abs()));
-    actual.iter().zip(expected).fold(0f32, |largest, (a, b)| largest.max((a - b).abs())) / magnitude
 }

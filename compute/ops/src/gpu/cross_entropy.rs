@@ -6,18 +6,22 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 
 use burn::backend::flex::FlexTensor;
 use burn::tensor::{Int, Tensor, TensorData};
-use cuda::{Buffer, Grid};
+use cuda::{Argument, Buffer, Gpu, Grid, WithTraffic};
 
-use super::{CheckCase, GpuValues, TypedSources, to_f32_buffer, to_gpu_values, typed, wrap_tensor};
+use super::{
+    CheckCase, GpuValues, PackedSources, packed, to_f32_buffer, to_gpu_values, wrap_tensor,
+};
 use crate::flat::FlatBuffer;
 use crate::fused::{FusedOp, apply_op, op_input};
 use crate::tensor_group::TensorGroup;
 use crate::testing::seeded_noise;
 
-pub(super) const SOURCE: TypedSources = typed!("cross_entropy.cu");
+pub(super) const SOURCE: PackedSources = packed!("cross_entropy.cu");
 
 /// Number of floats in the kernels' `Row` struct.
 const STATS_PER_ROW: usize = 4;
+/// A thread block for a row has about one thread for this many packs of logits.
+const PACKS_PER_THREAD: usize = 12;
 
 /// Computes [`crate::cross_entropy`] for logits whose GPU storage is `values`.
 pub(crate) fn cross_entropy(
@@ -26,47 +30,102 @@ pub(crate) fn cross_entropy(
     targets: &[usize],
     group: &TensorGroup,
 ) -> (Tensor<1>, FlatBuffer) {
-    let gpu = values.gpu();
     let [rows, classes] = logits.dims();
-    let ranks = group.rank_count();
     assert_eq!(rows, targets.len(), "one target per row of logits");
-    // -1 marks a target class that another rank holds.
-    let local_index = |target: &usize| {
-        group.local_index(*target, classes).map_or(-1, |local_index| local_index as i32)
-    };
-    let targets = gpu.upload(&targets.iter().map(local_index).collect::<Vec<_>>());
-
-    let local_stats = gpu.alloc_uninit::<f32>(rows * ranks * STATS_PER_ROW);
-    let grid = row_grid(rows, classes);
-    values.launch(
-        &SOURCE,
-        "logit_rows",
-        grid,
-        &[&local_stats, &values, &targets, &classes, &group.rank_index(), &ranks],
-    );
-
-    // Each rank fills only its own slots, so the sum gathers all ranks' statistics.
-    let row_stats = group.all_reduce(local_stats.into()).into_gpu_buffer(gpu);
-    // [total loss, number of correct predictions]
-    let sums = gpu.alloc_uninit::<f32>(2);
-    values.launch(&SOURCE, "loss_of_rows", row_grid(1, rows), &[&sums, &row_stats, &rows, &ranks]);
-    let op = CrossEntropy { loss: sums.view(0..1), row_stats, targets, classes, ranks };
-    (apply_op(op, [op_input(logits)]), sums.view(1..2).into())
+    let loss = RowLosses::new(values.gpu(), targets, classes, group);
+    let row_stats = loss.score(&values.into_aligned());
+    let correct_count = loss.correct_count();
+    (apply_op(CrossEntropy { loss, row_stats }, [op_input(logits)]), correct_count)
 }
 
-/// Returns a grid of `count` thread blocks, each sized for `length` elements.
-fn row_grid(count: usize, length: usize) -> Grid {
-    Grid::new(count, length.div_ceil(8).next_multiple_of(32).clamp(32, 256))
+/// The cross-entropy of some rows of logits. A row may be padded to a whole number of packs.
+#[derive(Clone, Debug)]
+pub(super) struct RowLosses {
+    /// Each row's class on this rank, or -1 if another rank holds it.
+    targets: Buffer<i32>,
+    /// The classes on this rank.
+    classes: usize,
+    group: TensorGroup,
+    /// Receives the total loss and the number of correct predictions.
+    sums: Buffer,
+}
+
+impl RowLosses {
+    pub(super) fn new(gpu: Gpu, targets: &[usize], classes: usize, group: &TensorGroup) -> Self {
+        let local_index = |target: &usize| {
+            group.local_index(*target, classes).map_or(-1, |local_index| local_index as i32)
+        };
+        let targets = gpu.upload(&targets.iter().map(local_index).collect::<Vec<_>>());
+        Self { targets, classes, group: group.clone(), sums: gpu.alloc_uninit(2) }
+    }
+
+    pub(super) fn total(&self) -> FlexTensor {
+        wrap_tensor(&[1], self.sums.view(0..1))
+    }
+
+    pub(super) fn correct_count(&self) -> FlatBuffer {
+        self.sums.view(1..2).into()
+    }
+
+    /// Computes the sums. Returns every rank's statistics for each row.
+    pub(super) fn score(&self, logits: &GpuValues) -> Buffer {
+        let Self { targets, classes, group, .. } = self;
+        let ranks = group.rank_count();
+        let local_stats = logits.gpu().alloc_uninit::<f32>(targets.len() * ranks * STATS_PER_ROW);
+        let arguments: [&dyn Argument; 6] =
+            [&local_stats, logits, targets, classes, &group.rank_index(), &ranks];
+        self.launch_rows(logits, "logit_rows", &arguments);
+
+        // Each rank fills only its own slots, so the sum gathers all ranks' statistics.
+        let row_stats = group.all_reduce(local_stats.into()).into_gpu_buffer(logits.gpu());
+        self.add_up(&row_stats);
+        row_stats
+    }
+
+    /// Computes the sums, and overwrites the logits with the gradient of the total loss.
+    pub(super) fn score_and_differentiate(&self, logits: &GpuValues) {
+        if self.group.rank_count() > 1 {
+            return self.differentiate(logits, &self.score(logits), None);
+        }
+
+        let row_stats = logits.gpu().alloc_uninit::<f32>(self.targets.len() * STATS_PER_ROW);
+        let in_place = WithTraffic(logits, 2 * logits.traffic());
+        let arguments: [&dyn Argument; 4] = [&row_stats, &in_place, &self.targets, &self.classes];
+        self.launch_rows(logits, "logit_rows_and_gradients", &arguments);
+        self.add_up(&row_stats);
+    }
+
+    /// Overwrites the logits with their gradient. `d_loss` is that of the total, and defaults to 1.
+    fn differentiate(&self, logits: &GpuValues, row_stats: &Buffer, d_loss: Option<Buffer>) {
+        let in_place = WithTraffic(logits, 2 * logits.traffic());
+        let arguments: [&dyn Argument; 6] =
+            [&in_place, row_stats, &self.targets, &d_loss, &self.classes, &self.group.rank_count()];
+        self.launch_rows(logits, "logit_gradients", &arguments);
+    }
+
+    fn add_up(&self, row_stats: &Buffer) {
+        let rows = self.targets.len();
+        let grid = Grid::new(1, rows.div_ceil(8).next_multiple_of(32).clamp(32, 1024));
+        let arguments: [&dyn Argument; 4] =
+            [&self.sums, row_stats, &rows, &self.group.rank_count()];
+        // The kernel is the same in each version of the file.
+        row_stats.gpu().launch(&SOURCE[0], "loss_of_rows", grid, &arguments);
+    }
+
+    /// Launches a thread block for each row.
+    fn launch_rows(&self, logits: &GpuValues, name: &str, arguments: &[&dyn Argument]) {
+        let rows = self.targets.len();
+        let kernels = logits.kernels(&SOURCE, &[logits.len() / rows]);
+        let threads = kernels
+            .threads(self.classes.div_ceil(super::tune("LOSS_PACKS", PACKS_PER_THREAD)), 1024);
+        kernels.launch(name, Grid::new(rows, threads), arguments);
+    }
 }
 
 #[derive(Clone, Debug)]
 struct CrossEntropy {
-    loss: Buffer,
-    /// Every rank's statistics for each row.
+    loss: RowLosses,
     row_stats: Buffer,
-    targets: Buffer<i32>,
-    classes: usize,
-    ranks: usize,
 }
 
 impl FusedOp<1> for CrossEntropy {
@@ -78,7 +137,7 @@ impl FusedOp<1> for CrossEntropy {
         [logits]: &[FlexTensor; 1],
         _save_for_backward: bool,
     ) -> (FlexTensor, GpuValues) {
-        (wrap_tensor(&[1], self.loss.clone()), to_gpu_values(self.loss.gpu(), logits))
+        (self.loss.total(), to_gpu_values(self.row_stats.gpu(), logits))
     }
 
     fn backward(
@@ -87,20 +146,10 @@ impl FusedOp<1> for CrossEntropy {
         gradient: FlexTensor,
         _: [bool; 1],
     ) -> [Option<FlexTensor>; 1] {
-        let Self { row_stats, targets, classes, ranks, .. } = self;
-        let gpu = row_stats.gpu();
-        let rows = targets.len();
-        let logits = if logits.is_unique() { logits } else { logits.deep_copy() };
-
-        let d_loss = to_f32_buffer(gpu, &gradient);
-        let grid = row_grid(rows, *classes);
-        logits.launch(
-            &SOURCE,
-            "logit_gradients",
-            grid,
-            &[&logits, row_stats, targets, &d_loss, classes, ranks],
-        );
-        [Some(wrap_tensor(&[rows, *classes], logits))]
+        let Self { loss, row_stats } = self;
+        let logits = if logits.is_unique() { logits.into_aligned() } else { logits.deep_copy() };
+        loss.differentiate(&logits, row_stats, Some(to_f32_buffer(logits.gpu(), &gradient)));
+        [Some(wrap_tensor(&[loss.targets.len(), loss.classes], logits))]
     }
 }
 
@@ -136,7 +185,7 @@ pub(super) fn check_cases() -> Vec<CheckCase> {
     };
 
     let wide_range_case =
-        CheckCase::without_gradient("cross-entropy, logits far apart", &[1], |inputs| {
+        CheckCase::with_results("cross-entropy, logits far apart", &[1], |inputs| {
             let mut logits: Vec<f32> =
                 seeded_noise("logits", 3 * 301).iter().map(|x| 300.0 * x).collect();
             logits[..100].fill(f32::NEG_INFINITY);
@@ -153,10 +202,8 @@ pub(super) fn check_cases() -> Vec<CheckCase> {
             ]
         });
 
-    let ties_case = CheckCase::without_gradient(
-        "cross-entropy, right answers with ties and NaN",
-        &[1],
-        |inputs| {
+    let ties_case =
+        CheckCase::with_results("cross-entropy, right answers with ties and NaN", &[1], |inputs| {
             let nan = f32::NAN;
             let neg_inf = f32::NEG_INFINITY;
             // Each row is a fill value and two `(index, logit)` overrides. The second rank's
@@ -200,10 +247,9 @@ pub(super) fn check_cases() -> Vec<CheckCase> {
                 }
             }
             correct_counts
-        },
-    );
+        });
 
-    let sizes = [(1, 1), (45, 10), (3, 2311)];
+    let sizes = [(1, 1), (45, 10), (3, 2311), (3, 2312)];
     sizes
         .map(single_rank_case)
         .map(CheckCase::with_bf16)
@@ -212,7 +258,7 @@ pub(super) fn check_cases() -> Vec<CheckCase> {
         .collect()
 }
 
-fn targets_tensor(targets: impl IntoIterator<Item = usize>) -> Tensor<1, Int> {
+pub(super) fn targets_tensor(targets: impl IntoIterator<Item = usize>) -> Tensor<1, Int> {
     let targets: Vec<i64> = targets.into_iter().map(|target| target as i64).collect();
     let shape = [targets.len()];
     Tensor::from_data(TensorData::new(targets, shape), &burn::tensor::Device::flex())

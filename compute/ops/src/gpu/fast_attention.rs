@@ -6,12 +6,11 @@ use std::ops::Range;
 use cuda::{Gpu, Source};
 use half::bf16;
 
-use super::attention::{AttentionKernels, GpuAttention, TileKernel};
-use super::cases::max_relative_error;
+use super::attention::{AttentionBackend, AttentionKernels, GpuAttention, TileKernel};
 use super::{GpuValues, computes_in_bf16};
 use crate::attention::HeadLayout;
 use crate::sequences::Sequences;
-use crate::testing::seeded_noise;
+use crate::testing::{max_relative_error, seeded_noise};
 
 pub(super) const SOURCE: Source = cuda::source!("fast_attention.cu");
 
@@ -37,7 +36,6 @@ const VARIANTS: [KernelVariant; 2] = [
             forward: TileKernel { name: "fast_attention_64", rows: 128, columns: 64 },
             d_queries: TileKernel { name: "fast_attention_d_queries_64", rows: 128, columns: 64 },
             d_keys: TileKernel { name: "fast_attention_d_keys_64", rows: 64, columns: 64 },
-            alignment: 16,
         },
         check_lengths: [3, 133, 1],
     },
@@ -48,7 +46,6 @@ const VARIANTS: [KernelVariant; 2] = [
             forward: TileKernel { name: "fast_attention_128", rows: 64, columns: 128 },
             d_queries: TileKernel { name: "fast_attention_d_queries_128", rows: 64, columns: 128 },
             d_keys: TileKernel { name: "fast_attention_d_keys_128", rows: 64, columns: 128 },
-            alignment: 16,
         },
         check_lengths: [3, 69, 1],
     },
@@ -75,27 +72,22 @@ pub(super) fn verify_all(gpu: Gpu) {
 
 impl KernelVariant {
     fn verify(&self, gpu: Gpu) -> Result<(), String> {
+        let compare = |heads, sequences| {
+            let backend = AttentionBackend::Kernels(self.kernels);
+            compare_with_generic(&GpuAttention { gpu, sequences, heads, backend })
+        };
         let full_heads = HeadLayout { query_heads: 2, kv_heads: 1, head_dim: self.max_head_dim };
-        compare_with_generic(
-            gpu,
-            self.kernels,
-            full_heads,
-            Sequences::from_lengths(self.check_lengths),
-        )?;
+        compare(full_heads, Sequences::from_lengths(self.check_lengths))?;
         let padded_heads =
             HeadLayout { query_heads: 4, kv_heads: 2, head_dim: self.max_head_dim - 8 };
-        compare_with_generic(gpu, self.kernels, padded_heads, Sequences::uniform(1, 11))
+        compare(padded_heads, Sequences::uniform(1, 11))
     }
 }
 
-/// Runs both passes with the fast and the generic kernels, and reports the first result that
-/// differs.
-fn compare_with_generic(
-    gpu: Gpu,
-    fast_kernels: AttentionKernels,
-    heads: HeadLayout,
-    sequences: Sequences,
-) -> Result<(), String> {
+/// Runs both passes with a fast backend and with the generic kernels, and reports the first result
+/// that differs.
+pub(super) fn compare_with_generic(fast: &GpuAttention) -> Result<(), String> {
+    let GpuAttention { gpu, ref sequences, heads, .. } = *fast;
     // Give the scores a standard deviation of 3, so that a few keys dominate each row and an error
     // is not averaged away.
     let matrix = |name: &str, columns: usize| {
@@ -106,8 +98,7 @@ fn compare_with_generic(
     let qkv = matrix("packed", heads.qkv_width());
     let d_out = matrix("gradient", heads.query_width());
 
-    let run_both_passes = |kernels: AttentionKernels| {
-        let attention = GpuAttention::with_kernels(kernels, gpu, sequences.clone(), heads);
+    let run_both_passes = |attention: &GpuAttention| {
         let state = attention.attend(qkv.clone());
         let d_qkv = attention.input_gradient(&state, d_out.clone()).read();
         let columns = |range: Range<usize>| -> Vec<f32> {
@@ -123,8 +114,9 @@ fn compare_with_generic(
         ]
     };
 
-    let expected = run_both_passes(AttentionKernels::generic(gpu, heads.head_dim));
-    let actual = run_both_passes(fast_kernels);
+    let backend = AttentionBackend::Kernels(AttentionKernels::generic(gpu, heads.head_dim));
+    let expected = run_both_passes(&GpuAttention { backend, ..fast.clone() });
+    let actual = run_both_passes(fast);
     let names =
         ["output", "gradient of the queries", "gradient of the keys", "gradient of the values"];
     for (name, (actual, expected)) in names.iter().zip(actual.iter().zip(&expected)) {

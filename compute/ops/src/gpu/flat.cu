@@ -1,15 +1,28 @@
+// A thread has one pack of the `n` elements.
+INLINE i64 own_pack() { return ((i64)blockIdx.x * blockDim.x + threadIdx.x) * PACK; }
+
+template <class To, class From> INLINE void convert(To* out, const From* from, i64 n) {
+    const i64 at = own_pack();
+    if (at >= n) return;
+    const auto x = LOAD_PACK(from + at);
+    float y[PACK];
+    EACH_IN_PACK(i) y[i] = x[i];
+    store_pack(out + at, y);
+}
+
 // `out` may be `a` or `b`.
 KERNEL add(real* out, const real* a, const real* b, i64 n) {
-    EACH(i, n) out[i] = a[i] + b[i];
+    const i64 at = own_pack();
+    if (at >= n) return;
+    const auto x = LOAD_PACK(a + at), y = LOAD_PACK(b + at);
+    float sum[PACK];
+    EACH_IN_PACK(i) sum[i] = x[i] + y[i];
+    store_pack(out + at, sum);
 }
 
-KERNEL narrow(real* __restrict__ out, const float* __restrict__ from, i64 n) {
-    EACH(i, n) out[i] = from[i];
-}
+KERNEL narrow(real* __restrict__ out, const float* __restrict__ from, i64 n) { convert(out, from, n); }
 
-KERNEL widen(float* __restrict__ out, const real* __restrict__ from, i64 n) {
-    EACH(i, n) out[i] = from[i];
-}
+KERNEL widen(float* __restrict__ out, const real* __restrict__ from, i64 n) { convert(out, from, n); }
 
 // Copies a matrix of `n` elements to its segments of columns, one after another, or back.
 KERNEL regroup(float* out, const float* from, const i64* widths, i64 columns, i64 n, i64 to_segments) {

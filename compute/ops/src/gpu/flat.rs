@@ -8,15 +8,28 @@ use burn::backend::Flex;
 use burn::backend::autodiff::NodeId;
 use burn::backend::flex::FlexTensor;
 use burn::backend::ops::FloatTensorOps;
-use cuda::{Buffer, Grid};
+use cuda::{Argument, Buffer, Grid};
 
-use super::{GpuValues, TypedSources, find_values, to_gpu_values, typed, wrap_tensor};
+use super::{GpuValues, Kernels, PackedSources, find_values, packed, to_gpu_values, wrap_tensor};
 
-pub(super) const SOURCE: TypedSources = typed!("flat.cu");
+pub(super) const SOURCE: PackedSources = packed!("flat.cu");
 
 /// Limit on the thread blocks per part in `concat_buffers`. Every part gets as many blocks as the
 /// longest one, and most parts are much shorter.
 const MAX_BLOCKS_PER_PART: usize = 1024;
+
+/// Launches a kernel that computes each element of the first buffer from those of the others. Its
+/// `real` is bf16 if any buffer is. The results do not depend on the width of the accesses.
+pub(super) fn launch_elementwise(name: &str, buffers: &[&GpuValues]) {
+    let len = buffers[0].len();
+    let sizes: Vec<usize> = buffers.iter().map(|it| it.element_address()).chain([len]).collect();
+    let is_bf16 = buffers.iter().any(|buffer| buffer.is_bf16());
+    let kernels = Kernels::new(&SOURCE, buffers[0].gpu(), is_bf16, &sizes);
+
+    let mut arguments: Vec<&dyn Argument> = buffers.iter().map(|it| *it as _).collect();
+    arguments.push(&len);
+    kernels.launch(name, Grid::new((len / kernels.pack_len).div_ceil(256), 256), &arguments);
+}
 
 /// Adds two buffers, reusing an unshared input's memory if possible. The result is bf16 only if
 /// both inputs are.
@@ -28,7 +41,7 @@ pub(crate) fn add_values(a: GpuValues, b: GpuValues) -> GpuValues {
 
     let reusable_input = [&a, &b].into_iter().find(|summand| summand.is_unique());
     let out = reusable_input.cloned().unwrap_or_else(|| a.uninit_like(len));
-    out.launch(&SOURCE, "add", Grid::elementwise(len), &[&out, &a, &b, &len]);
+    launch_elementwise("add", &[&out, &a, &b]);
     out
 }
 

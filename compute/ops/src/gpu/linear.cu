@@ -1,131 +1,187 @@
-// What comes before and after the matrix products of a dense layer. A thread goes down a strip: some rows of one column.
+// What comes before and after the matrix products of a dense layer. A thread goes down a strip: `height` rows of one pack of columns.
 
 // Without the number of blocks, the compiler spills registers to fit more of them.
 #undef KERNEL
-#define KERNEL extern "C" __global__ void __launch_bounds__(256, 3)
+#define KERNEL extern "C" __global__ void __launch_bounds__(256, 2)
 
-// As in linear.rs.
-#define STRIP 32
-
-// As `Activation`, `SLOPE` and `CUBE` in ../linear.rs.
-#define GELU 1
-#define SWIGLU 2
+// As `SLOPE` and `CUBE` in ../linear.rs.
 #define SLOPE 1.595769f
 #define CUBE 0.044715f
 
+typedef Pack<real, PACK> Reals;
+typedef Pack<float, PACK> Floats;
+
 struct Strip {
-    i64 column, first, end;
+    // `index` counts the strips of a column.
+    int index, column, first, end;
 };
 
-INLINE i64 strips(i64 rows, i64 columns) { return (rows + STRIP - 1) / STRIP * columns; }
-
-INLINE Strip strip(i64 i, i64 rows, i64 columns) {
-    i64 first = i / columns * STRIP;
-    return Strip{i % columns, first, first + STRIP < rows ? first + STRIP : rows};
+// A thread beyond the matrix gets no rows.
+INLINE Strip own_strip(int rows, int columns, int height) {
+    const unsigned thread = blockIdx.x * blockDim.x + threadIdx.x, packs = columns / PACK;
+    const int index = thread / packs, first = index * height;
+    return Strip{index, (int)(thread % packs) * PACK, first, min(first + height, rows)};
 }
 
-// Copies a matrix into a larger one, and fills that up with zeros.
-KERNEL pad(real* __restrict__ to, const real* __restrict__ from, i64 rows, i64 columns, i64 height, i64 stride) {
-    EACH(i, strips(height, stride)) {
-        Strip s = strip(i, height, stride);
-#pragma unroll 8
-        for (i64 row = s.first; row < s.end; row++) {
-            to[row * stride + s.column] = row < rows && s.column < columns ? (float)from[row * columns + s.column] : 0.0f;
+INLINE float sigmoid(float x) { return fast_reciprocal(1.0f + fast_exp(-x)); }
+
+INLINE float gelu_sigmoid(float x) { return sigmoid(x * fmaf(x * x, SLOPE * CUBE, SLOPE)); }
+
+template <class Function>
+INLINE void map_sums(real* out, const real* sums, const float* bias, int rows, int columns, int height, Function function) {
+    const Strip s = own_strip(rows, columns, height);
+    const Floats shift = LOAD_OPTIONAL_PACK(bias, s.column);
+    in_batches<4>(s.first, s.end, [&](int row) { return LOAD_PACK(sums + (i64)row * columns + s.column); }, [&](int row, const Reals& x) {
+        float y[PACK];
+        EACH_IN_PACK(i) y[i] = function(x[i] + shift[i]);
+        store_pack(out + (i64)row * columns + s.column, y);
+    });
+}
+
+// The three activations. `out` has `columns` columns, and `sums` has twice as many with SwiGLU. `bias` may be null.
+KERNEL add_bias(real* __restrict__ out, const real* __restrict__ sums, const float* __restrict__ bias, int rows, int columns, int height) {
+    map_sums(out, sums, bias, rows, columns, height, [](float x) { return x; });
+}
+
+KERNEL gelu(real* __restrict__ out, const real* __restrict__ sums, const float* __restrict__ bias, int rows, int columns, int height) {
+    map_sums(out, sums, bias, rows, columns, height, [](float x) { return x * gelu_sigmoid(x); });
+}
+
+KERNEL swiglu(real* __restrict__ out, const real* __restrict__ sums, const float* __restrict__ bias, int rows, int columns, int height) {
+    struct Inputs {
+        Reals gate, x;
+    };
+    const Strip s = own_strip(rows, columns, height);
+    const Floats gate_shift = LOAD_OPTIONAL_PACK(bias, s.column), shift = LOAD_OPTIONAL_PACK(bias, columns + s.column);
+    auto load = [&](int row) {
+        const real* gates = sums + (i64)row * 2 * columns + s.column;
+        return Inputs{LOAD_PACK(gates), LOAD_PACK(gates + columns)};
+    };
+    in_batches<4>(s.first, s.end, load, [&](int row, const Inputs& in) {
+        float y[PACK];
+        EACH_IN_PACK(i) {
+            const float gate = in.gate[i] + gate_shift[i];
+            y[i] = gate * sigmoid(gate) * (in.x[i] + shift[i]);
         }
-    }
+        store_pack(out + (i64)row * columns + s.column, y);
+    });
 }
 
-INLINE float sigmoid(float x) { return 1.0f / (1.0f + expf(-x)); }
-
-INLINE float gelu_sigmoid(float x) { return sigmoid(SLOPE * (x + CUBE * x * x * x)); }
-
-// `out` has so many columns, and `sums` has twice as many with SwiGLU. `bias` may be null.
-KERNEL activate(real* __restrict__ out, const real* __restrict__ sums, const float* __restrict__ bias, i64 rows, i64 columns,
-                i64 stride, int activation) {
-    EACH(i, strips(rows, columns)) {
-        Strip s = strip(i, rows, columns);
-        float shift = bias ? bias[s.column] : 0.0f;
-        float other_shift = bias && activation == SWIGLU ? bias[columns + s.column] : 0.0f;
-#pragma unroll 8
-        for (i64 row = s.first; row < s.end; row++) {
-            const real* sum = sums + row * stride + s.column;
-            float x = *sum + shift;
-            if (activation == GELU) x *= gelu_sigmoid(x);
-            if (activation == SWIGLU) x = x * sigmoid(x) * (sum[columns] + other_shift);
-            out[row * columns + s.column] = x;
+// The gradient of `sums`, from that of the activation. `parts` gets its sum over each strip, and may be null.
+KERNEL gelu_backward(real* __restrict__ to, float* __restrict__ parts, const real* __restrict__ upstream, const real* __restrict__ sums,
+                     const float* __restrict__ bias, int rows, int columns, int height) {
+    struct Inputs {
+        Reals upstream, x;
+    };
+    const Strip s = own_strip(rows, columns, height);
+    const Floats shift = LOAD_OPTIONAL_PACK(bias, s.column);
+    float total[PACK] = {};
+    auto load = [&](int row) {
+        const i64 at = (i64)row * columns + s.column;
+        return Inputs{LOAD_PACK(upstream + at), LOAD_PACK(sums + at)};
+    };
+    in_batches<4>(s.first, s.end, load, [&](int row, const Inputs& in) {
+        float dx[PACK];
+        EACH_IN_PACK(i) {
+            const float x = in.x[i] + shift[i], sigma = gelu_sigmoid(x);
+            const float slope = x * fmaf(x * x, 3.0f * SLOPE * CUBE, SLOPE);
+            dx[i] = in.upstream[i] * fmaf(fmaf(-sigma, sigma, sigma), slope, sigma);
+            total[i] += dx[i];
         }
+        store_pack(to + (i64)row * columns + s.column, dx);
+    });
+    if (parts && s.first < rows) store_pack(parts + (i64)s.index * columns + s.column, total);
+}
+
+KERNEL swiglu_backward(real* __restrict__ to, float* __restrict__ parts, const real* __restrict__ upstream, const real* __restrict__ sums,
+                       const float* __restrict__ bias, int rows, int columns, int height) {
+    struct Inputs {
+        Reals upstream, gate, x;
+    };
+    const Strip s = own_strip(rows, columns, height);
+    const Floats gate_shift = LOAD_OPTIONAL_PACK(bias, s.column), shift = LOAD_OPTIONAL_PACK(bias, columns + s.column);
+    float gate_total[PACK] = {}, total[PACK] = {};
+    auto load = [&](int row) {
+        const real* gates = sums + (i64)row * 2 * columns + s.column;
+        return Inputs{LOAD_PACK(upstream + (i64)row * columns + s.column), LOAD_PACK(gates), LOAD_PACK(gates + columns)};
+    };
+    in_batches<4>(s.first, s.end, load, [&](int row, const Inputs& in) {
+        float d_gate[PACK], dx[PACK];
+        EACH_IN_PACK(i) {
+            const float gate = in.gate[i] + gate_shift[i], sigma = sigmoid(gate), silu = gate * sigma;
+            d_gate[i] = in.upstream[i] * (in.x[i] + shift[i]) * fmaf(silu, 1.0f - sigma, sigma);
+            dx[i] = in.upstream[i] * silu;
+            gate_total[i] += d_gate[i];
+            total[i] += dx[i];
+        }
+        real* gates = to + (i64)row * 2 * columns + s.column;
+        store_pack(gates, d_gate);
+        store_pack(gates + columns, dx);
+    });
+    if (parts && s.first < rows) {
+        parts += (i64)s.index * 2 * columns + s.column;
+        store_pack(parts, gate_total);
+        store_pack(parts + columns, total);
     }
 }
 
-// Every row becomes the bias.
-KERNEL repeat_bias(real* __restrict__ out, const float* __restrict__ bias, i64 rows, i64 columns) {
-    EACH(i, strips(rows, columns)) {
-        Strip s = strip(i, rows, columns);
-        for (i64 row = s.first; row < s.end; row++) out[row * columns + s.column] = bias[s.column];
-    }
+// `parts` gets the sum of each strip.
+KERNEL strip_sums(float* __restrict__ parts, const real* __restrict__ values, int rows, int columns, int height) {
+    const Strip s = own_strip(rows, columns, height);
+    float total[PACK] = {};
+    in_batches<8>(s.first, s.end, [&](int row) { return LOAD_PACK(values + (i64)row * columns + s.column); }, [&](int, const Reals& x) {
+        EACH_IN_PACK(i) total[i] += x[i];
+    });
+    if (s.first < rows) store_pack(parts + (i64)s.index * columns + s.column, total);
 }
 
 // `x + (branch + bias)`. `bias` may be null.
-KERNEL add_branch(float* __restrict__ out, const float* __restrict__ x, const real* __restrict__ branch,
-                  const float* __restrict__ bias, i64 rows, i64 columns) {
-    EACH(i, strips(rows, columns)) {
-        Strip s = strip(i, rows, columns);
-        float shift = bias ? bias[s.column] : 0.0f;
-#pragma unroll 8
-        for (i64 row = s.first; row < s.end; row++) {
-            i64 at = row * columns + s.column;
-            out[at] = x[at] + (branch[at] + shift);
-        }
-    }
+KERNEL add_branch(float* __restrict__ out, const float* __restrict__ x, const real* __restrict__ branch, const float* __restrict__ bias,
+                  int rows, int columns, int height) {
+    struct Inputs {
+        Floats x;
+        Reals branch;
+    };
+    const Strip s = own_strip(rows, columns, height);
+    const Floats shift = LOAD_OPTIONAL_PACK(bias, s.column);
+    auto load = [&](int row) {
+        const i64 at = (i64)row * columns + s.column;
+        return Inputs{LOAD_PACK(x + at), LOAD_PACK(branch + at)};
+    };
+    in_batches<4>(s.first, s.end, load, [&](int row, const Inputs& in) {
+        float y[PACK];
+        EACH_IN_PACK(i) y[i] = in.x[i] + (in.branch[i] + shift[i]);
+        store_pack(out + (i64)row * columns + s.column, y);
+    });
 }
 
-// The gradient of a row's product in one of its columns, from that of the activation.
-INLINE float before_activation(const real* __restrict__ upstream, const real* __restrict__ sums,
-                               const float* __restrict__ bias, i64 column, i64 outputs, int activation) {
-    if (activation == GELU) {
-        float x = sums[column] + (bias ? bias[column] : 0.0f), s = gelu_sigmoid(x);
-        return upstream[column] * (s + x * s * (1.0f - s) * SLOPE * (1.0f + 3.0f * CUBE * x * x));
-    }
-    i64 half = outputs / 2, first = column < half ? column : column - half;
-    float gate = sums[first] + (bias ? bias[first] : 0.0f), s = sigmoid(gate);
-    if (column >= half) return upstream[first] * (gate * s);
-    float x = sums[half + first] + (bias ? bias[half + first] : 0.0f);
-    return upstream[first] * (x * s * (1.0f + gate * (1.0f - s)));
+// Copies `sums`, and adds a multiple of `part` to `width` of their columns, from `first`.
+KERNEL add_columns(real* __restrict__ out, const real* __restrict__ sums, const real* __restrict__ part, int first, int width, float scale,
+                   int rows, int columns, int height) {
+    struct Inputs {
+        Reals sums, part;
+    };
+    const Strip s = own_strip(rows, columns, height);
+    if (s.column < first || s.column >= first + width) part = nullptr;
+    auto load = [&](int row) {
+        return Inputs{LOAD_PACK(sums + (i64)row * columns + s.column), LOAD_OPTIONAL_PACK(part, (i64)row * width + s.column - first)};
+    };
+    in_batches<4>(s.first, s.end, load, [&](int row, const Inputs& in) {
+        float y[PACK];
+        EACH_IN_PACK(i) y[i] = fmaf(scale, in.part[i], in.sums[i]);
+        store_pack(out + (i64)row * columns + s.column, y);
+    });
 }
 
-// Writes the gradient of the product to `to`, and the sums of its strips to `parts`; either may be null. `sums` and `bias` are
-// those of `activate`. Without an activation, the gradient of the output can come as `exact` instead of `upstream`.
-KERNEL product_gradient(real* __restrict__ to, float* __restrict__ parts, const float* __restrict__ exact,
-                        const real* __restrict__ upstream, const real* __restrict__ sums, const float* __restrict__ bias, i64 rows,
-                        i64 outputs, i64 stride, int activation) {
-    i64 columns = activation == SWIGLU ? outputs / 2 : outputs;
-    EACH(i, strips(rows, stride)) {
-        Strip s = strip(i, rows, stride);
-        float total = 0.0f;
-#pragma unroll 4
-        for (i64 row = s.first; row < s.end; row++) {
-            i64 above = row * columns;
-            float x = s.column >= outputs ? 0.0f
-                      : activation ? before_activation(upstream + above, sums + row * stride, bias, s.column, outputs, activation)
-                      : exact      ? exact[above + s.column]
-                                   : (float)upstream[above + s.column];
-            if (to) to[row * stride + s.column] = x;
-            total += x;
-        }
-        if (parts) parts[i] = total;
-    }
-}
-
-// Copies `n` sums, and adds a multiple of `part` to `width` of their columns.
-KERNEL add_columns(real* __restrict__ out, const real* __restrict__ sums, const real* __restrict__ part, i64 n, i64 stride,
-                   i64 first, i64 width, float scale) {
-    EACH(i, n) {
-        i64 column = i % stride - first;
-        out[i] = column >= 0 && column < width ? sums[i] + scale * part[i / stride * width + column] : (float)sums[i];
-    }
-}
-
-// A multiple of `width` columns of a matrix. `out` has `n` elements.
-KERNEL take_columns(real* __restrict__ out, const real* __restrict__ from, i64 n, i64 stride, i64 first, i64 width, float scale) {
-    EACH(i, n) out[i] = scale * from[i / width * stride + first + i % width];
+// A multiple of some columns of a matrix with rows of `stride`, from `first`. Columns beyond its rows are 0.
+KERNEL take_columns(real* __restrict__ out, const real* __restrict__ from, int stride, int first, float scale, int rows, int columns,
+                    int height) {
+    const Strip s = own_strip(rows, columns, height);
+    if (first + s.column >= stride) from = nullptr;
+    auto load = [&](int row) { return LOAD_OPTIONAL_PACK(from, (i64)row * stride + first + s.column); };
+    in_batches<4>(s.first, s.end, load, [&](int row, const Reals& x) {
+        float y[PACK];
+        EACH_IN_PACK(i) y[i] = scale * x[i];
+        store_pack(out + (i64)row * columns + s.column, y);
+    });
 }

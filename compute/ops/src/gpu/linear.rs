@@ -1,36 +1,34 @@
-//! A dense layer on a GPU: cuBLAS matmuls, with one custom kernel before and after.
+//! A dense layer on a GPU: cuBLASLt's products, with at most one kernel of ours before and after.
 
 use burn::backend::flex::FlexTensor;
-use cuda::{Buffer, Gpu, Grid, Precision};
-use half::bf16;
+use cuda::{Argument, Buffer, Epilogue, Gpu, Grid};
 
-use super::product::{MatmulOperand, matmul, matmul_f32, matmul_into};
+use super::product::{MatmulOperand, matmul, matmul_onto, matmul_with};
 use super::sums::column_sums;
 use super::{
-    CheckCase, GpuValues, TypedSources, computes_in_bf16, or_null, to_compute_values,
-    to_f32_buffer, to_gpu_values, typed, wrap_tensor,
+    CheckCase, GpuValues, Kernels, PackedSources, packed, to_compute_values, to_f32_buffer,
+    to_gpu_values, wrap_tensor,
 };
 use crate::fused::{FusedOp, from_vec};
 use crate::linear::Activation;
 
-pub(super) const SOURCE: TypedSources = typed!("linear.cu");
+pub(super) const SOURCE: PackedSources = packed!("linear.cu");
 
-/// Rows per *strip*, the part of a column that one thread processes. Must match `linear.cu`.
-const STRIP_ROWS: usize = 32;
-/// Tensor cores are several times slower unless every matrix's row length is a multiple of this.
-const TENSOR_CORE_ALIGNMENT: usize = 8;
+/// Rows per *strip*, the part of a matrix that one thread processes.
+const STRIP_ROWS: usize = 4;
+/// Strips whose sums are written out are longer, so that the sums add little traffic.
+const SUMMED_STRIP_ROWS: usize = 32;
 
 #[derive(Clone, Debug)]
 pub(crate) struct GpuLinear {
-    gpu: Gpu,
-    activation: Activation,
+    pub gpu: Gpu,
+    pub activation: Activation,
     /// Whether the weight holds `[outputs, inputs]`.
-    is_transposed: bool,
-    rows: usize,
-    inputs: usize,
-    outputs: usize,
-    /// Columns of the product: `outputs` plus zero padding, since a vocabulary can have any size.
-    stride: usize,
+    pub is_transposed: bool,
+    /// The rows, inputs and outputs.
+    pub sizes: [usize; 3],
+    /// Constants that the product adds to its result, which is then f32. There is no activation.
+    pub residual: Option<Epilogue<f32>>,
 }
 
 #[derive(Clone, Debug)]
@@ -42,6 +40,7 @@ pub(crate) struct LinearState {
     gradient: Option<MatmulOperand>,
     /// Per-strip sums of that gradient, if there is a bias.
     bias_partials: Option<Buffer>,
+    weight_gradient_sum: Option<Buffer>,
 }
 
 /// The inputs of an activation, saved for the backward pass.
@@ -54,131 +53,108 @@ pub(super) struct ActivationInput {
 }
 
 impl GpuLinear {
-    /// Creates the operation from the input's shape and the weight's element count.
-    pub(crate) fn new(
-        gpu: Gpu,
-        [rows, inputs]: [usize; 2],
-        weight_len: usize,
-        activation: Activation,
-        is_transposed: bool,
-    ) -> Self {
-        let outputs = weight_len / inputs;
-        let stride = match gpu.precision() {
-            Precision::F32 => outputs,
-            _ => outputs.next_multiple_of(TENSOR_CORE_ALIGNMENT),
-        };
-        Self { gpu, activation, is_transposed, rows, inputs, outputs, stride }
-    }
-
-    /// Returns the weight as `[inputs, stride]`. A converted or padded copy is made again in each
-    /// pass. Saving it for the backward pass would, with pipeline parallelism, hold one copy per
-    /// microbatch.
+    /// Returns the weight as `[inputs, outputs]`. A converted copy is made again in each pass.
+    /// Saving it for the backward pass would, with pipeline parallelism, hold one per microbatch.
     fn weight_operand(&self, weight: &FlexTensor) -> MatmulOperand {
-        let shape = |outputs| {
-            if self.is_transposed { [outputs, self.inputs] } else { [self.inputs, outputs] }
-        };
-        let [rows, columns] = shape(self.outputs);
-        let [height, stride] = shape(self.stride);
-
-        let mut values = to_compute_values(self.gpu, weight);
-        if self.stride != self.outputs {
-            let destination = values.uninit_like(height * stride);
-            let grid = strip_grid([height, stride]);
-            destination.launch(
-                &SOURCE,
-                "pad",
-                grid,
-                &[&destination, &values, &rows, &columns, &height, &stride],
-            );
-            values = destination;
+        let [_, inputs, outputs] = self.sizes;
+        let values = to_gpu_values(self.gpu, weight);
+        match self.is_transposed {
+            true => MatmulOperand::new(values, inputs).transposed(),
+            false => MatmulOperand::new(values, outputs),
         }
-
-        let operand = MatmulOperand::new(values, stride);
-        if self.is_transposed { operand.transposed() } else { operand }
-    }
-
-    fn weight_gradient(&self, x: &MatmulOperand, gradient: &MatmulOperand) -> GpuValues {
-        if self.is_transposed {
-            let padded_gradient = matmul_f32(&gradient.clone().transposed(), x);
-            return padded_gradient.view(0..self.outputs * self.inputs).into();
-        }
-        let padded_gradient = matmul_f32(&x.clone().transposed(), gradient).into();
-        // With no bias and no activation, this call only removes the padding columns.
-        apply_activation(&padded_gradient, [self.inputs, self.outputs], &None, Activation::None)
     }
 }
 
-fn strip_count([rows, columns]: [usize; 2]) -> usize {
-    rows.div_ceil(STRIP_ROWS) * columns
+/// Launches a kernel of `linear.cu` with a thread for each strip of a matrix. The sizes are passed
+/// after `arguments`.
+pub(super) fn launch_strips(
+    kernels: Kernels,
+    name: &str,
+    shape: [usize; 2],
+    arguments: &[&dyn Argument],
+) {
+    launch_strips_of(STRIP_ROWS, kernels, name, shape, arguments);
 }
 
-/// Returns a grid with one thread per strip of a matrix.
-pub(super) fn strip_grid(shape: [usize; 2]) -> Grid {
-    Grid::new(strip_count(shape).div_ceil(128), 128)
+fn launch_strips_of(
+    strip_rows: usize,
+    kernels: Kernels,
+    name: &str,
+    [rows, columns]: [usize; 2],
+    arguments: &[&dyn Argument],
+) {
+    let strips = rows.div_ceil(strip_rows) * (columns / kernels.pack_len);
+    let sizes: [&dyn Argument; 3] = [&rows, &columns, &strip_rows];
+    kernels.launch(name, Grid::new(strips.div_ceil(128), 128), &[arguments, &sizes].concat());
 }
 
-/// Computes `activation(sums + bias)` for the first `outputs` columns of `sums`. Returns the same
-/// buffer if there is nothing to do.
+/// Returns `scale` times `columns` columns of a matrix with rows of `stride` values, from `first`.
+/// Columns beyond its rows are 0.
+pub(super) fn take_columns(
+    matrix: &GpuValues,
+    [stride, first, columns]: [usize; 3],
+    scale: f32,
+) -> GpuValues {
+    let rows = matrix.len() / stride;
+    let out = matrix.uninit_like(rows * columns);
+    let kernels = matrix.kernels(&SOURCE, &[stride, first, columns]);
+    launch_strips(
+        kernels,
+        "take_columns",
+        [rows, columns],
+        &[&out, matrix, &stride, &first, &scale],
+    );
+    out
+}
+
+/// Computes `activation(sums + bias)`. Returns the same buffer if there is nothing to do.
 pub(super) fn apply_activation(
     sums: &GpuValues,
     [rows, outputs]: [usize; 2],
     bias: &Option<Buffer>,
     activation: Activation,
 ) -> GpuValues {
-    let stride = sums.len() / rows;
     assert!(bias.as_ref().is_none_or(|bias| bias.len() == outputs), "a bias for each output");
-    if bias.is_none() && activation == Activation::None && stride == outputs {
-        return sums.clone();
-    }
+    let (name, columns) = match activation {
+        Activation::None if bias.is_none() => return sums.clone(),
+        Activation::None => ("add_bias", outputs),
+        Activation::Gelu => ("gelu", outputs),
+        Activation::SwiGlu => ("swiglu", outputs / 2),
+    };
 
-    let columns = if activation == Activation::SwiGlu { outputs / 2 } else { outputs };
     let out = sums.uninit_like(rows * columns);
-    let grid = strip_grid([rows, columns]);
-    let activation = activation as i32;
-    out.launch(
-        &SOURCE,
-        "activate",
-        grid,
-        &[&out, sums, bias, &rows, &columns, &stride, &activation],
-    );
+    launch_strips(sums.kernels(&SOURCE, &[columns]), name, [rows, columns], &[&out, sums, bias]);
     out
 }
 
-/// Backpropagates through [`apply_activation`] in at most one launch. Returns the gradient of the
-/// `[rows, stride]` sums in the GPU's precision and, if there is a bias, partial sums of its
+/// Backpropagates through [`apply_activation`] in at most one launch. `upstream` is in the GPU's
+/// precision. Returns the gradient of the sums and, if there is a bias, partial sums of its
 /// gradient for [`column_sums`].
 pub(super) fn activation_backward(
     upstream: GpuValues,
-    [rows, outputs, stride]: [usize; 3],
+    [rows, outputs]: [usize; 2],
     activation_input: Option<ActivationInput>,
     has_bias: bool,
 ) -> (GpuValues, Option<Buffer>) {
-    let gpu = upstream.gpu();
-    // Without an activation, the kernel can read an f32 gradient directly, which saves converting
-    // it.
-    let (upstream_f32, upstream) = match upstream {
-        GpuValues::F32(upstream_f32) if computes_in_bf16(gpu) && activation_input.is_none() => {
-            (Some(upstream_f32), None)
-        }
-        other => (None, Some(other.into_compute_precision())),
+    let strip_rows = if has_bias { super::tune("SUMMED", SUMMED_STRIP_ROWS) } else { STRIP_ROWS };
+    let bias_partials =
+        has_bias.then(|| upstream.gpu().alloc_uninit(rows.div_ceil(strip_rows) * outputs));
+    let columns = upstream.len() / rows;
+    let kernels = upstream.kernels(&SOURCE, &[columns]);
+    let launch = |name: &str, arguments: &[&dyn Argument]| {
+        launch_strips_of(strip_rows, kernels, name, [rows, columns], arguments);
     };
 
-    let passthrough = upstream.clone().filter(|_| activation_input.is_none() && stride == outputs);
-    let destination = passthrough.is_none().then(|| GpuValues::uninit(gpu, rows * stride));
-    let bias_partials = has_bias.then(|| gpu.alloc_uninit(strip_count([rows, stride])));
-
-    if destination.is_some() || has_bias {
-        let activation = activation_input.as_ref().map_or(0, |input| input.activation as i32);
-        let (sums, bias) = activation_input.map(|input| (input.sums, input.bias)).unzip();
-        let source = &SOURCE[usize::from(computes_in_bf16(gpu))];
-        let bias = bias.flatten();
-        #[rustfmt::skip]
-        gpu.launch(source, "product_gradient", strip_grid([rows, stride]), &[
-            or_null(&destination), &bias_partials, &upstream_f32, or_null(&upstream), or_null(&sums), &bias, &rows, &outputs, &stride, &activation,
-        ]);
-    }
-
-    (destination.or(passthrough).expect("a copy, or the original"), bias_partials)
+    let Some(ActivationInput { sums, bias, activation }) = activation_input else {
+        if has_bias {
+            launch("strip_sums", &[&bias_partials, &upstream]);
+        }
+        return (upstream, bias_partials);
+    };
+    let gradient = sums.uninit_like(sums.len());
+    let name = if activation == Activation::Gelu { "gelu_backward" } else { "swiglu_backward" };
+    launch(name, &[&gradient, &bias_partials, &upstream, &sums, &bias]);
+    (gradient, bias_partials)
 }
 
 /// The inputs are `x`, the weight and an optional bias.
@@ -190,55 +166,64 @@ impl<const N: usize> FusedOp<N> for GpuLinear {
         inputs: &[FlexTensor; N],
         _save_for_backward: bool,
     ) -> (FlexTensor, LinearState) {
-        let Self { gpu, activation, rows, outputs, .. } = *self;
-        let x = MatmulOperand::new(to_gpu_values(gpu, &inputs[0]), self.inputs);
+        let Self { gpu, activation, sizes: [rows, input_width, outputs], .. } = *self;
+        let x = MatmulOperand::new(to_gpu_values(gpu, &inputs[0]), input_width);
         let weight = inputs[1].clone();
-        let mut bias = inputs.get(2).map(|bias| to_f32_buffer(gpu, bias));
         let operand = self.weight_operand(&weight);
+        let bias = inputs.get(2);
 
-        // A small bias would be lost if added to a sum already rounded to bf16, so accumulate the
-        // product onto the bias instead.
-        let preload_bias =
-            computes_in_bf16(gpu) && activation == Activation::None && self.stride == outputs;
-        let sums = match bias.take_if(|_| preload_bias) {
-            None => matmul(&x, &operand),
-            Some(bias) => {
-                assert_eq!(bias.len(), outputs, "a bias for each output");
-                let sums = gpu.alloc_uninit::<bf16>(rows * outputs);
-                let grid = strip_grid([rows, outputs]);
-                // `SOURCE[1]` is the bf16 version. `true` below adds the product to `sums`.
-                gpu.launch(&SOURCE[1], "repeat_bias", grid, &[&sums, &bias, &rows, &outputs]);
-                matmul_into(&x, &operand, &sums, true);
-                sums.into()
-            }
+        let mut activation_input = None;
+        let out = if let Some(residual) = &self.residual {
+            let out: Buffer = gpu.alloc_uninit(rows * outputs);
+            matmul_with(&x, &operand, &out, residual.clone());
+            out.into()
+        } else if activation == Activation::None {
+            matmul(&x, &operand, bias.map(|bias| to_gpu_values(gpu, bias)), outputs)
+        } else {
+            let sums = matmul(&x, &operand, None, outputs);
+            let bias = bias.map(|bias| to_f32_buffer(gpu, bias));
+            let out = apply_activation(&sums, [rows, outputs], &bias, activation);
+            activation_input = Some(ActivationInput { sums, bias, activation });
+            out
         };
 
-        let out = apply_activation(&sums, [rows, outputs], &bias, activation);
-        let activation_input =
-            (activation != Activation::None).then_some(ActivationInput { sums, bias, activation });
-        let saved =
-            LinearState { x, weight, activation_input, gradient: None, bias_partials: None };
+        let saved = LinearState {
+            x,
+            weight,
+            activation_input,
+            gradient: None,
+            bias_partials: None,
+            weight_gradient_sum: None,
+        };
         (wrap_tensor(&[rows, out.len() / rows], out), saved)
     }
 
     fn backward(
         &self,
-        saved: LinearState,
+        mut saved: LinearState,
         _: FlexTensor,
         needs_gradient: [bool; N],
     ) -> [Option<FlexTensor>; N] {
-        let Self { rows, inputs, outputs, stride, .. } = *self;
-        let gradient = saved.gradient.as_ref().expect("the pass has begun");
+        let [rows, inputs, outputs] = self.sizes;
+        let gradient = saved.gradient.take().expect("the pass has begun");
         std::array::from_fn(|input| {
             needs_gradient[input].then(|| match input {
                 0 => {
                     let weight = self.weight_operand(&saved.weight).transposed();
-                    wrap_tensor(&[rows, inputs], matmul(gradient, &weight))
+                    wrap_tensor(&[rows, inputs], matmul(&gradient, &weight, None, inputs))
                 }
-                1 => wrap_tensor(&[inputs * outputs], self.weight_gradient(&saved.x, gradient)),
+                1 => {
+                    let [left, right] = match self.is_transposed {
+                        true => [&gradient, &saved.x],
+                        false => [&saved.x, &gradient],
+                    };
+                    let sum = saved.weight_gradient_sum.take();
+                    let sum = matmul_onto(&left.clone().transposed(), right, sum);
+                    wrap_tensor(&[inputs * outputs], sum)
+                }
                 _ => {
                     let bias_partials = saved.bias_partials.as_ref().expect("there is a bias");
-                    wrap_tensor(&[outputs], column_sums(bias_partials, stride).view(0..outputs))
+                    wrap_tensor(&[outputs], column_sums(bias_partials, outputs))
                 }
             })
         })
@@ -248,19 +233,24 @@ impl<const N: usize> FusedOp<N> for GpuLinear {
         Some(&mut saved.weight)
     }
 
-    fn prepare_backward(&self, saved: &mut LinearState, gradient: &mut FlexTensor) {
-        let Self { gpu, rows, outputs, stride, .. } = *self;
-        // Release the incoming gradient. The engine may postpone computing the weight's gradient,
-        // and only the matmul operand built below should stay in memory until then.
-        let upstream = to_gpu_values(gpu, &std::mem::replace(gradient, from_vec(Vec::new(), &[0])));
+    fn weight_gradient_sum(saved: &mut LinearState) -> Option<&mut Option<Buffer>> {
+        Some(&mut saved.weight_gradient_sum)
+    }
+
+    fn prepare_backward(&mut self, saved: &mut LinearState, gradient: &mut FlexTensor) {
+        let [rows, _, outputs] = self.sizes;
+        // Release the incoming gradient and the residual. The engine postpones the weight's
+        // gradient, and only the matmul operands should stay in memory until then.
+        self.residual = None;
+        let upstream = std::mem::replace(gradient, from_vec(Vec::new(), &[0]));
         let (gradient, bias_partials) = activation_backward(
-            upstream,
-            [rows, outputs, stride],
+            to_compute_values(self.gpu, &upstream),
+            [rows, outputs],
             saved.activation_input.take(),
             // The third input, if present, is the bias.
             N == 3,
         );
-        saved.gradient = Some(MatmulOperand::new(gradient, stride));
+        saved.gradient = Some(MatmulOperand::new(gradient, outputs));
         saved.bias_partials = bias_partials;
     }
 }
@@ -284,6 +274,20 @@ pub(super) fn check_cases() -> Vec<CheckCase> {
                     )
                 }));
             }
+        }
+        for (has_bias, bias) in [(true, "with"), (false, "without")] {
+            let name = format!("linear, {sizes}, added to a residual, {bias} bias");
+            let lengths = [rows * inputs, inputs * outputs, rows * outputs, outputs];
+            cases.push(CheckCase::new(
+                name,
+                &lengths[..3 + usize::from(has_bias)],
+                move |tensors| {
+                    let x = tensors[0].clone().reshape([rows, inputs]);
+                    let residual = tensors[2].clone().reshape([rows, outputs]);
+                    let bias = tensors.get(3).cloned();
+                    crate::add_linear(residual, x, tensors[1].clone(), bias, crate::Stack::SINGLE)
+                },
+            ));
         }
         cases.push(CheckCase::new(
             format!("linear, {sizes}, transposed"),

@@ -1,34 +1,13 @@
 // Kernels that fill a parameter at the start of a job.
 
-INLINE void quarter_round(unsigned& a, unsigned& b, unsigned& c, unsigned& d) {
-    a += b, d ^= a, d = d << 16 | d >> 16;
-    c += d, b ^= c, b = b << 12 | b >> 20;
-    a += b, d ^= a, d = d << 8 | d >> 24;
-    c += d, b ^= c, b = b << 7 | b >> 25;
-}
-
 // Returns the samples 2 * pair and 2 * pair + 1 of `random::sample_unit_interval`, from ChaCha8 with the key k.
 INLINE double2 unit_samples(u64 pair, u64 k0, u64 k1, u64 k2, u64 k3) {
-#define WORDS(x) (unsigned)(x), (unsigned)((x) >> 32)
-    const unsigned start[16] = {0x61707865, 0x3320646e, 0x79622d32, 0x6b206574, WORDS(k0), WORDS(k1), WORDS(k2), WORDS(k3),
-                                WORDS(pair / 4), 0, 0};
     unsigned x[16];
-#pragma unroll
-    for (int word = 0; word < 16; word++) x[word] = start[word];
-    for (int twice = 0; twice < 4; twice++) {
-        quarter_round(x[0], x[4], x[8], x[12]);
-        quarter_round(x[1], x[5], x[9], x[13]);
-        quarter_round(x[2], x[6], x[10], x[14]);
-        quarter_round(x[3], x[7], x[11], x[15]);
-        quarter_round(x[0], x[5], x[10], x[15]);
-        quarter_round(x[1], x[6], x[11], x[12]);
-        quarter_round(x[2], x[7], x[8], x[13]);
-        quarter_round(x[3], x[4], x[9], x[14]);
-    }
+    chacha8_block(x, pair / 4, k0, k1, k2, k3);
 
     // Selecting by a mask keeps the block in registers, which an index would not.
     u64 first = 0, second = 0;
-#define NUMBER(word) ((u64)(x[word + 1] + start[word + 1]) << 32 | (x[word] + start[word]))
+#define NUMBER(word) ((u64)x[word + 1] << 32 | x[word])
 #pragma unroll
     for (int word = 0; word < 16; word += 4) {
         u64 mask = -(u64)(pair % 4 == word / 4);

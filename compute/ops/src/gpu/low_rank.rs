@@ -5,11 +5,13 @@ use std::ops::Range;
 
 use burn::backend::flex::FlexTensor;
 use burn::tensor::Tensor;
-use cuda::{Gpu, Grid};
+use cuda::{Argument, Gpu};
 
 use super::dropout::GpuDropout;
-use super::linear::{ActivationInput, SOURCE, activation_backward, apply_activation};
-use super::{CheckCase, GpuValues, to_compute_values, to_gpu_values, wrap_tensor};
+use super::linear::{
+    ActivationInput, SOURCE, activation_backward, apply_activation, launch_strips, take_columns,
+};
+use super::{CheckCase, GpuValues, to_compute_values, wrap_tensor};
 use crate::fused::{FusedOp, apply_op, op_input};
 use crate::linear::{Activation, linear};
 use crate::low_rank::{LoraPair, LoraUpdate};
@@ -63,15 +65,11 @@ impl FusedOp<2> for AddColumns {
         let [sums, delta] = inputs.each_ref().map(|input| to_compute_values(gpu, input));
         let first_column = self.columns.start;
         let width = self.columns.len();
-        let len = rows * stride;
 
-        let out = GpuValues::uninit(gpu, len);
-        out.launch(
-            &SOURCE,
-            "add_columns",
-            Grid::elementwise(len),
-            &[&out, &sums, &delta, &len, &stride, &first_column, &width, &scale],
-        );
+        let out = GpuValues::uninit(gpu, rows * stride);
+        let kernels = out.kernels(&SOURCE, &[stride, first_column, width]);
+        let arguments: [&dyn Argument; 6] = [&out, &sums, &delta, &first_column, &width, &scale];
+        launch_strips(kernels, "add_columns", self.shape, &arguments);
         (wrap_tensor(&self.shape, out), ())
     }
 
@@ -80,15 +78,7 @@ impl FusedOp<2> for AddColumns {
         let first_column = self.columns.start;
         let width = self.columns.len();
         let upstream = to_compute_values(gpu, &gradient);
-        let len = rows * width;
-
-        let out = GpuValues::uninit(gpu, len);
-        out.launch(
-            &SOURCE,
-            "take_columns",
-            Grid::elementwise(len),
-            &[&out, &upstream, &len, &stride, &first_column, &width, &scale],
-        );
+        let out = take_columns(&upstream, [stride, first_column, width], scale);
         [Some(wrap_tensor(&self.shape, upstream)), Some(wrap_tensor(&[rows, width], out))]
     }
 }
@@ -120,11 +110,11 @@ impl FusedOp<1> for ActivationOp {
         gradient: FlexTensor,
         _: [bool; 1],
     ) -> [Option<FlexTensor>; 1] {
-        let Self { gpu, shape: [rows, outputs], activation } = *self;
+        let Self { gpu, shape, activation } = *self;
         let activation_input = Some(ActivationInput { sums, bias: None, activation });
         let (out, _) = activation_backward(
-            to_gpu_values(gpu, &gradient),
-            [rows, outputs, outputs],
+            to_compute_values(gpu, &gradient),
+            shape,
             activation_input,
             // There is no bias.
             false,
@@ -134,7 +124,7 @@ impl FusedOp<1> for ActivationOp {
 }
 
 pub(super) fn check_cases() -> Vec<CheckCase> {
-    let [rows, inputs, outputs, rank] = [53, 13, 22, 3];
+    let [rows, inputs, outputs, rank] = [53, 13, 24, 3];
     let mode = Mode::Train(StepKey { seed: 1, step: 2, microbatch: 3 });
     let case =
         |(activation, dropout_rate, column_ranges): (Activation, f32, &'static [[usize; 2]])| {
@@ -172,9 +162,9 @@ pub(super) fn check_cases() -> Vec<CheckCase> {
 
     // (activation, dropout rate, column range of each LoRA update)
     let cases: [(_, _, &[_]); 3] = [
-        (Activation::None, 0.3, &[[0, 12], [12, 17], [17, 22]]),
-        (Activation::SwiGlu, 0.0, &[[11, 22]]),
-        (Activation::Gelu, 0.0, &[[0, 5], [9, 22]]),
+        (Activation::None, 0.3, &[[0, 12], [12, 17], [17, 24]]),
+        (Activation::SwiGlu, 0.0, &[[8, 24]]),
+        (Activation::Gelu, 0.0, &[[0, 5], [9, 24]]),
     ];
     cases.map(case).into()
 }

@@ -66,14 +66,14 @@ pub(crate) fn to_gpu_values(gpu: Gpu, tensor: &FlexTensor) -> GpuValues {
     find_values(tensor).unwrap_or_else(|| gpu.upload(as_slice(&contiguous(tensor.clone()))).into())
 }
 
-/// Like `to_gpu_values`, converting to f32.
+/// Like `to_gpu_values`, converting to f32 and aligning for wide accesses.
 pub(crate) fn to_f32_buffer(gpu: Gpu, tensor: &FlexTensor) -> Buffer {
-    to_gpu_values(gpu, tensor).into_f32()
+    to_gpu_values(gpu, tensor).into_f32().into_aligned()
 }
 
-/// Like `to_gpu_values`, converting to the GPU's compute precision.
+/// Like `to_gpu_values`, converting to the GPU's compute precision and aligning for wide accesses.
 pub(crate) fn to_compute_values(gpu: Gpu, tensor: &FlexTensor) -> GpuValues {
-    to_gpu_values(gpu, tensor).into_compute_precision()
+    to_gpu_values(gpu, tensor).into_compute_precision().into_aligned()
 }
 
 fn lock_registry() -> MutexGuard<'static, BufferRegistry> {

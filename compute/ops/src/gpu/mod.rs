@@ -7,6 +7,7 @@ pub(crate) mod attention;
 mod cases;
 pub(crate) mod convolution;
 mod cross_entropy;
+mod cudnn_attention;
 pub(crate) mod dropout;
 pub(crate) mod embedding;
 mod fast_attention;
@@ -18,6 +19,7 @@ pub(crate) mod low_rank;
 mod memory;
 pub(crate) mod norm;
 mod optimizer;
+mod output_loss;
 pub(crate) mod pooling;
 mod product;
 pub(crate) mod rotary;
@@ -34,5 +36,13 @@ pub(crate) use memory::{
 };
 pub(crate) use optimizer::apply_update;
 pub use optimizer::block_norms;
-pub use sources::{SOURCES, load_kernels};
-pub(crate) use values::{GpuValues, TypedSources, computes_in_bf16, or_null, typed};
+pub(crate) use output_loss::output_loss;
+pub use sources::{cudnn_in_use, load_kernels, sources};
+pub(crate) use values::{
+    GpuValues, Kernels, PACK_LEN, PackedSources, TypedSources, computes_in_bf16, packed, typed,
+};
+
+// TEMP
+pub(crate) fn tune(name: &str, default: usize) -> usize {
+    std::env::var(format!("TUNE_{name}")).ok().and_then(|it| it.parse().ok()).unwrap_or(default)
+}

@@ -1,75 +1,116 @@
-// As in norm.rs.
-#define TOGETHER 16
+// A block has `height` rows, and a thread keeps one pack of columns of a row in its registers. If a row is wider than a block,
+// several blocks share it along y, and each reads the others' columns for the row's sums.
 
-// A block normalises a row. `statistics` gets what is subtracted and then multiplied. It and `bias` may be null.
-KERNEL normalise(real* __restrict__ out, float* __restrict__ statistics, const float* __restrict__ x,
-                 const float* __restrict__ weight, const float* __restrict__ bias, int width, int centred, float epsilon) {
-    i64 row = blockIdx.x;
-    x += row * width;
-    out += row * width;
-    float mean = 0.0f, squares = 0.0f;
-    if (centred) {
-#pragma unroll 4
-        for (int i = threadIdx.x; i < width; i += blockDim.x) mean += x[i];
-        mean = over_block(mean, Sum()) / width;
-    }
-#pragma unroll 4
-    for (int i = threadIdx.x; i < width; i += blockDim.x) squares = fmaf(x[i] - mean, x[i] - mean, squares);
-    float scale = 1.0f / sqrtf(over_block(squares, Sum()) / width + epsilon);
-#pragma unroll 4
-    for (int i = threadIdx.x; i < width; i += blockDim.x)
-        out[i] = fmaf((x[i] - mean) * scale, weight[i], bias ? bias[i] : 0.0f);
-    if (statistics && threadIdx.x == 0) {
-        statistics[2 * row] = mean;
-        statistics[2 * row + 1] = scale;
+// Without the number of blocks, the compiler spills registers to fit more of them.
+#undef KERNEL
+#define KERNEL extern "C" __global__ void __launch_bounds__(512, 1)
+
+typedef Pack<float, PACK> Floats;
+
+struct Share {
+    int first_row, end_row;
+    // A thread beyond the width reads column 0, and adds and writes nothing.
+    int column;
+    bool is_inside;
+};
+
+INLINE Share own_share(int rows, int width, int height) {
+    const int first_row = blockIdx.x * height, column = (blockIdx.y * blockDim.x + threadIdx.x) * PACK;
+    return Share{first_row, min(first_row + height, rows), column < width ? column : 0, column < width};
+}
+
+// Calls `visit` with the first column of this thread's pack in each other block of the row.
+template <class Visit> INLINE void each_foreign_pack(int width, Visit visit) {
+#pragma unroll 1
+    for (int other = 1; other < gridDim.y; other++) {
+        const int block = blockIdx.y + other;
+        const int column = ((block < gridDim.y ? block : block - gridDim.y) * blockDim.x + threadIdx.x) * PACK;
+        if (column < width) visit(column);
     }
 }
 
-// A block takes TOGETHER rows. First a warp sums along each row, and then a thread goes down each column. The block's row of
-// `parts` gets its share of the weight's gradient, and then that of the bias if there is one. `earlier` is added to `dx`,
-// unless it is null.
-KERNEL normalise_backward(float* __restrict__ dx, float* __restrict__ parts, const real* __restrict__ upstream,
+// `statistics` gets what is subtracted from each row and then multiplied. It and `bias` may be null.
+KERNEL normalise(real* __restrict__ out, float* __restrict__ statistics, const float* __restrict__ x, const float* __restrict__ weight,
+                 const float* __restrict__ bias, int centred, float epsilon, int rows, int width, int height) {
+    const Share own = own_share(rows, width, height);
+    const Floats factor = LOAD_PACK(weight + own.column), shift = LOAD_OPTIONAL_PACK(bias, own.column);
+    const float inverse_width = 1.0f / width;
+
+    auto load = [&](int row) { return LOAD_PACK(x + (i64)row * width + own.column); };
+    in_batches<4>(own.first_row, own.end_row, load, [&](int row, const Floats& values) {
+        auto row_mean = [&](bool squares, float centre) {
+            float sum = 0.0f;
+            auto add_pack = [&](const Floats& pack) {
+                EACH_IN_PACK(i) sum = squares ? fmaf(pack[i] - centre, pack[i] - centre, sum) : sum + pack[i];
+            };
+            if (own.is_inside) add_pack(values);
+            each_foreign_pack(width, [&](int column) { add_pack(LOAD_PACK(x + (i64)row * width + column)); });
+            return over_block(sum, Sum()) * inverse_width;
+        };
+        const float mean = centred ? row_mean(false, 0.0f) : 0.0f, scale = rsqrtf(row_mean(true, mean) + epsilon);
+
+        float y[PACK];
+        EACH_IN_PACK(i) y[i] = fmaf((values[i] - mean) * scale, factor[i], shift[i]);
+        if (own.is_inside) store_pack(out + (i64)row * width + own.column, y);
+        if (statistics && threadIdx.x == 0 && blockIdx.y == 0) ((float2*)statistics)[row] = make_float2(mean, scale);
+    });
+}
+
+// The block's row of `parts` gets its share of the weight's gradient, and then that of the bias if there is one. `earlier` is
+// added to `dx`, and `rounded_dx` gets a copy of that for matrix products. Both may be null.
+KERNEL normalise_backward(float* __restrict__ dx, real* __restrict__ rounded_dx, float* __restrict__ parts, const real* __restrict__ upstream,
                           const float* __restrict__ earlier, const float* __restrict__ x, const float* __restrict__ weight,
-                          const float* __restrict__ statistics, i64 rows, int width, int centred, int has_bias) {
-    __shared__ float means[TOGETHER], scales[TOGETHER], mean_weighted[TOGETHER], mean_product[TOGETHER];
-    i64 first = (i64)blockIdx.x * TOGETHER;
-    int count = rows - first < TOGETHER ? (int)(rows - first) : TOGETHER;
-    dx += first * width;
-    upstream += first * width;
-    x += first * width;
-    parts += (i64)blockIdx.x * width * (1 + has_bias);
-    for (int row = threadIdx.x / 32; row < count; row += blockDim.x / 32) {
-        float mean = statistics[2 * (first + row)], scale = statistics[2 * (first + row) + 1];
+                          const float* __restrict__ statistics, int centred, int has_bias, int rows, int width, int height) {
+    struct Inputs {
+        Pack<real, PACK> dy;
+        Floats x, earlier;
+        float2 statistics;
+    };
+    const Share own = own_share(rows, width, height);
+    const Floats factor = LOAD_PACK(weight + own.column);
+    const float inverse_width = 1.0f / width;
+    float of_weight[PACK] = {}, of_bias[PACK] = {};
+
+    auto load = [&](int row) {
+        const i64 at = (i64)row * width + own.column;
+        return Inputs{LOAD_PACK(upstream + at), LOAD_PACK(x + at), LOAD_OPTIONAL_PACK(earlier, at), ((const float2*)statistics)[row]};
+    };
+    Inputs next = load(own.first_row);
+    for (int row = own.first_row; row < own.end_row; row++) {
+        // The next row arrives while this one waits at the barriers.
+        const Inputs in = next;
+        if (row + 1 < own.end_row) next = load(row + 1);
+
+        const float mean = in.statistics.x, scale = in.statistics.y;
         float weighted = 0.0f, product = 0.0f;
-#pragma unroll 4
-        for (int i = threadIdx.x % 32; i < width; i += 32) {
-            i64 at = (i64)row * width + i;
-            float g = upstream[at] * weight[i];
-            weighted += g;
-            product = fmaf(g, (x[at] - mean) * scale, product);
+        auto add_pack = [&](const Pack<real, PACK>& dy, const Floats& values, const Floats& factors) {
+            EACH_IN_PACK(i) {
+                weighted = fmaf(dy[i], factors[i], weighted);
+                product = fmaf(dy[i] * factors[i], (values[i] - mean) * scale, product);
+            }
+        };
+        if (own.is_inside) add_pack(in.dy, in.x, factor);
+        each_foreign_pack(width, [&](int column) {
+            const i64 at = (i64)row * width + column;
+            add_pack(LOAD_PACK(upstream + at), LOAD_PACK(x + at), LOAD_PACK(weight + column));
+        });
+        weighted = centred ? over_block(weighted, Sum()) * inverse_width : 0.0f;
+        product = over_block(product, Sum()) * inverse_width;
+
+        float gradient[PACK];
+        EACH_IN_PACK(i) {
+            const float hat = (in.x[i] - mean) * scale;
+            gradient[i] = fmaf(scale, fmaf(-hat, product, fmaf(in.dy[i], factor[i], -weighted)), in.earlier[i]);
+            of_weight[i] = fmaf(in.dy[i], hat, of_weight[i]);
+            of_bias[i] += in.dy[i];
         }
-        weighted = centred ? over_warp(weighted, Sum()) : 0.0f;
-        product = over_warp(product, Sum());
-        if (threadIdx.x % 32 == 0) {
-            means[row] = mean;
-            scales[row] = scale;
-            mean_weighted[row] = weighted / width;
-            mean_product[row] = product / width;
-        }
+        if (!own.is_inside) continue;
+        store_pack(dx + (i64)row * width + own.column, gradient);
+        if (rounded_dx) store_pack(rounded_dx + (i64)row * width + own.column, gradient);
     }
-    __syncthreads();
-    for (int i = threadIdx.x; i < width; i += blockDim.x) {
-        float w = weight[i], of_weight = 0.0f, of_bias = 0.0f;
-#pragma unroll 4
-        for (int row = 0; row < count; row++) {
-            i64 at = (i64)row * width + i;
-            float dy = upstream[at], hat = (x[at] - means[row]) * scales[row];
-            float own = scales[row] * (dy * w - mean_weighted[row] - hat * mean_product[row]);
-            dx[at] = earlier ? own + earlier[first * width + at] : own;
-            of_weight = fmaf(dy, hat, of_weight);
-            of_bias += dy;
-        }
-        parts[i] = of_weight;
-        if (has_bias) parts[width + i] = of_bias;
-    }
+
+    if (!own.is_inside) return;
+    parts += (i64)blockIdx.x * width * (1 + has_bias) + own.column;
+    store_pack(parts, of_weight);
+    if (has_bias) store_pack(parts + width, of_bias);
 }

@@ -5,14 +5,20 @@ use cuda::{Buffer, Gpu, Grid};
 
 use super::sums::column_sums;
 use super::{
-    CheckCase, GpuValues, TypedSources, to_compute_values, to_f32_buffer, typed, wrap_tensor,
+    CheckCase, GpuValues, Kernels, PackedSources, packed, to_compute_values, to_f32_buffer,
+    wrap_tensor,
 };
 use crate::fused::FusedOp;
 
-pub(super) const SOURCE: TypedSources = typed!("norm.cu");
+pub(super) const SOURCE: PackedSources = packed!("norm.cu");
 
-/// Rows per thread block in the backward pass. Must match `norm.cu`.
-const ROWS_PER_BLOCK: usize = 16;
+/// The most threads of a block. A multiprocessor has the registers for this many in the backward
+/// pass.
+const MAX_THREADS: usize = 512;
+/// Rows per thread block in the forward pass, which loads them all at once.
+const FORWARD_ROWS: usize = 4;
+/// The fewest rows per thread block in the backward pass, where each block writes partial sums.
+const MIN_BACKWARD_ROWS: usize = 16;
 
 #[derive(Clone, Debug)]
 pub(crate) struct GpuNorm {
@@ -32,9 +38,11 @@ pub(crate) struct NormState {
     accumulated_gradient: Option<FlexTensor>,
 }
 
-/// Returns a grid with one thread block per row and about four elements per thread.
-pub(super) fn row_grid(rows: usize, width: usize) -> Grid {
-    Grid::new(rows, width.div_ceil(4).next_multiple_of(32).min(512))
+/// Returns a grid with a thread for each pack of columns, and a block for every `block_rows` rows.
+fn grid(kernels: Kernels, [rows, width]: [usize; 2], block_rows: usize) -> Grid {
+    let blocks_per_row = width.div_ceil(MAX_THREADS * kernels.pack_len);
+    let threads = kernels.threads(width.div_ceil(blocks_per_row), MAX_THREADS);
+    Grid { blocks: [rows.div_ceil(block_rows), blocks_per_row, 1], threads }
 }
 
 /// The inputs are `x`, the weight and an optional bias.
@@ -54,12 +62,12 @@ impl<const N: usize> FusedOp<N> for GpuNorm {
 
         let out = GpuValues::uninit(gpu, x.len());
         let statistics = save_for_backward.then(|| gpu.alloc_uninit(2 * rows));
-        out.launch(
-            &SOURCE,
-            "normalise",
-            row_grid(rows, width),
-            &[&out, &statistics, &x, &weight, &bias, &width, &subtract_mean, &epsilon],
-        );
+        let kernels = out.kernels(&SOURCE, &[width]);
+        let block_rows = super::tune("NORM_ROWS", FORWARD_ROWS);
+        #[rustfmt::skip]
+        kernels.launch("normalise", grid(kernels, [rows, width], block_rows), &[
+            &out, &statistics, &x, &weight, &bias, &subtract_mean, &epsilon, &rows, &width, &block_rows,
+        ]);
         (
             wrap_tensor(&[rows, width], out),
             NormState { x, weight, statistics, accumulated_gradient: None },
@@ -76,34 +84,35 @@ impl<const N: usize> FusedOp<N> for GpuNorm {
         let NormState { x, weight, statistics, accumulated_gradient } = saved;
         let rows = x.len() / weight.len();
         let width = weight.len();
-        let blocks = rows.div_ceil(ROWS_PER_BLOCK);
-        // One gradient of `width` values for the weight, and another for the bias if there is one.
-        let columns = (N - 1) * width;
-        let dx = gpu.alloc_uninit::<f32>(x.len());
-        let partial_sums = gpu.alloc_uninit(blocks * columns);
         let upstream = to_compute_values(gpu, &gradient);
         let accumulated_gradient =
             accumulated_gradient.map(|previous| to_f32_buffer(gpu, &previous));
 
-        upstream.launch(
-            &SOURCE,
-            "normalise_backward",
-            Grid::new(blocks, width.next_multiple_of(32).min(32 * ROWS_PER_BLOCK)),
-            &[
-                &dx,
-                &partial_sums,
-                &upstream,
-                &accumulated_gradient,
-                &x,
-                &weight,
-                &statistics,
-                &rows,
-                &width,
-                &subtract_mean,
-                // Whether there is a bias.
-                &(N == 3),
-            ],
-        );
+        // Use as many blocks as the GPU runs at once, because more would write more partial sums.
+        let kernels = upstream.kernels(&SOURCE, &[width]);
+        let Grid { blocks: [_, blocks_per_row, _], threads } = grid(kernels, [rows, width], 1);
+        let resident_blocks = gpu.properties().multiprocessors as usize
+            * (super::tune("NORM_THREADS", MAX_THREADS) / threads);
+        let block_rows = (rows * blocks_per_row).div_ceil(resident_blocks).max(MIN_BACKWARD_ROWS);
+        let grid = grid(kernels, [rows, width], block_rows);
+
+        // One gradient of `width` values for the weight, and another for the bias if there is one.
+        let has_bias = N == 3;
+        let columns = (N - 1) * width;
+        let partial_sums = gpu.alloc_uninit(grid.blocks[0] * columns);
+        let dx = gpu.alloc_uninit::<f32>(x.len());
+        // The products of the previous residual branch read this gradient next.
+        let rounded_dx = upstream.is_bf16().then(|| gpu.alloc_uninit(x.len()));
+        let rounded_values = rounded_dx.clone().map(GpuValues::Bf16);
+        #[rustfmt::skip]
+        kernels.launch("normalise_backward", grid, &[
+            &dx, &rounded_values, &partial_sums, &upstream, &accumulated_gradient, &x, &weight, &statistics,
+            &subtract_mean, &has_bias, &rows, &width, &block_rows,
+        ]);
+        let dx = match rounded_dx {
+            Some(rounded_dx) => GpuValues::F32WithBf16Copy(dx, rounded_dx),
+            None => dx.into(),
+        };
 
         let sums = column_sums(&partial_sums, columns);
         std::array::from_fn(|input| {
@@ -154,7 +163,7 @@ pub(super) fn check_cases() -> Vec<CheckCase> {
             )
         });
 
-    [[37, 13], [18, 150], [1, 2101]]
+    [[37, 13], [18, 152], [1, 1101], [2, 4104]]
         .into_iter()
         .flat_map(cases_for_shape)
         .chain([head_norm_case])

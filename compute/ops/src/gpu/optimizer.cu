@@ -27,11 +27,9 @@ INLINE Run own_run(const u64* table, int gradients, int each) {
 KERNEL block_norms(float* norms, const u64* table, int gradients, int each) {
     const Run run = own_run(table, gradients, each);
     double sum = 0.0;
-#pragma unroll 4
-    for (int i = threadIdx.x; i < run.length; i += blockDim.x) {
-        const double g = run.gradient[i];
-        sum += g * g;
-    }
+    const int own_count = (run.length - threadIdx.x + blockDim.x - 1) / blockDim.x;
+    auto load = [&](int turn) { return run.gradient[turn * blockDim.x + threadIdx.x]; };
+    in_batches<32>(0, own_count, load, [&](int, double g) { sum += g * g; });
     sum = over_block(sum, Sum());
     if (threadIdx.x == 0) norms[blockIdx.x] = (float)sqrt(sum);
 }

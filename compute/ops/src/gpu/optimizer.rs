@@ -1,7 +1,7 @@
 //! The optimiser step on a GPU. The gradient norm and the update each take a single launch for all
 //! parameters.
 
-use cuda::{Buffer, Gpu, Grid, Source};
+use cuda::{Buffer, Gpu, Grid, Source, WithTraffic};
 
 use super::{CheckCase, GpuValues};
 use crate::device::Device;
@@ -52,6 +52,7 @@ pub fn block_norms(gpu: Gpu, gradients: &[FlatBuffer], block_len: usize) -> Flat
     let parts = gradients.iter().map(|gradient| (gradient.clone(), 1.0));
     let GradientTable { entries, gradients, grid } = GradientTable::new(gpu, parts, block_len);
     let norms = gpu.alloc_uninit::<f32>(grid.blocks[0]);
+    let entries = WithTraffic(&entries, gradients.iter().map(Buffer::byte_len).sum());
     gpu.launch(&SOURCE, "block_norms", grid, &[&norms, &entries, &gradients.len(), &block_len]);
     norms.into()
 }
@@ -87,6 +88,9 @@ pub(crate) fn apply_update(
     let GradientTable { entries, gradients, grid } =
         GradientTable::new(gpu, parts.iter().cloned(), ELEMENTS_PER_BLOCK);
     let gradient_count = gradients.len();
+    // Besides writing the state, the kernel reads it and the gradients.
+    let read_buffers = gradients.iter().chain([&weight_buffer, &m, &v].into_iter().flatten());
+    let entries = WithTraffic(&entries, read_buffers.map(Buffer::byte_len).sum());
     match formula {
         UpdateFormula::AdamW { step_size, beta1, beta2, inverse_sqrt_correction, epsilon } => gpu
             .launch(
@@ -162,19 +166,19 @@ pub(super) fn check_cases() -> Vec<CheckCase> {
                 initial_weights,
             ]
         };
-        CheckCase::without_gradient(name, &[&[1, len][..], &PART_LENGTHS].concat(), run)
+        CheckCase::with_results(name, &[&[1, len][..], &PART_LENGTHS].concat(), run)
             .require_exact()
             .with_bf16()
     };
 
-    let norms = CheckCase::without_gradient("gradient's norm", &PART_LENGTHS, |gradients| {
+    let norms = CheckCase::with_results("gradient's norm", &PART_LENGTHS, |gradients| {
         let norm =
             |block: &[f32]| block.iter().map(|g| f64::from(*g).powi(2)).sum::<f64>().sqrt() as f32;
         let cpu_norms =
             |gradient: &FlatBuffer| Vec::from_iter(gradient.read().chunks(4096).map(norm)).into();
         match gradients[0].gpu_buffer() {
             Some(buffer) => vec![block_norms(buffer.gpu(), &gradients, 4096)],
-            None => gradients.iter().map(cpu_norms).collect(),
+            None => vec![FlatBuffer::concat(gradients.iter().map(cpu_norms))],
         }
     });
 

@@ -1,6 +1,6 @@
 //! Matrix multiplication in the GPU's compute precision.
 
-use cuda::{Buffer, Element, Matrix};
+use cuda::{Buffer, Element, Epilogue, Matrix};
 
 use super::GpuValues;
 
@@ -8,15 +8,23 @@ use super::GpuValues;
 #[derive(Clone, Debug)]
 pub(super) struct MatmulOperand {
     values: GpuValues,
-    /// The row length in memory, before any transposition.
+    /// The column count as stored, before any transposition.
     columns: usize,
+    /// The distance between two stored rows.
+    stride: usize,
     is_transposed: bool,
 }
 
 impl MatmulOperand {
     /// Wraps row-major values, copying them only if they need converting to the compute precision.
     pub(super) fn new(values: impl Into<GpuValues>, columns: usize) -> Self {
-        Self { values: values.into().into_compute_precision(), columns, is_transposed: false }
+        Self::padded(values, columns, columns)
+    }
+
+    /// Like [`Self::new`], for rows of `stride` values of which the first `columns` are used.
+    pub(super) fn padded(values: impl Into<GpuValues>, columns: usize, stride: usize) -> Self {
+        let values = values.into().into_compute_precision();
+        Self { values, columns, stride, is_transposed: false }
     }
 
     /// Returns the transpose without copying.
@@ -25,53 +33,81 @@ impl MatmulOperand {
     }
 
     fn to_matrix<T: Element>(&self, values: &Buffer<T>) -> Matrix<T> {
-        let matrix = Matrix::new(values.clone(), self.columns);
+        let matrix = Matrix::padded(values.clone(), self.columns, self.stride);
         if self.is_transposed { matrix.transposed() } else { matrix }
     }
 
-    /// Returns the number of elements in `self · right`.
-    fn product_len(&self, right: &Self) -> usize {
-        // The result has the rows of `self` and the columns of `right`. Transposing swaps the two.
-        let extent = |operand: &Self, is_columns| match is_columns {
-            true => operand.columns,
-            false => operand.values.len() / operand.columns,
-        };
-        extent(self, self.is_transposed) * extent(right, !right.is_transposed)
+    /// Returns `[rows, columns]`.
+    fn shape(&self) -> [usize; 2] {
+        let rows = self.values.len() / self.stride;
+        if self.is_transposed { [self.columns, rows] } else { [rows, self.columns] }
     }
 }
 
 /// Returns `left · right` in f32.
 pub(super) fn matmul_f32(left: &MatmulOperand, right: &MatmulOperand) -> Buffer {
-    let out = left.values.gpu().alloc_uninit(left.product_len(right));
-    matmul_into(left, right, &out, false);
+    matmul_onto(left, right, None)
+}
+
+/// Returns `sum + left · right` in f32, in the memory of `sum` unless that is shared.
+pub(super) fn matmul_onto(
+    left: &MatmulOperand,
+    right: &MatmulOperand,
+    sum: Option<Buffer>,
+) -> Buffer {
+    let accumulate = sum.is_some();
+    let uninit = || left.values.gpu().alloc_uninit(left.shape()[0] * right.shape()[1]);
+    let out = sum.map_or_else(uninit, Buffer::into_unique);
+    matmul_into(left, right, &out, accumulate);
     out
 }
 
-/// Returns `left · right` in the operands' type.
-pub(super) fn matmul(left: &MatmulOperand, right: &MatmulOperand) -> GpuValues {
-    let out = left.values.uninit_like(left.product_len(right));
+/// Returns `left · right + bias` in the operands' type, in rows of `stride` values.
+pub(super) fn matmul(
+    left: &MatmulOperand,
+    right: &MatmulOperand,
+    bias: Option<GpuValues>,
+    stride: usize,
+) -> GpuValues {
+    let out = left.values.uninit_like(left.shape()[0] * stride);
     match &out {
-        GpuValues::Bf16(out) => matmul_into(left, right, out, false),
+        GpuValues::Bf16(out) => {
+            let bias = bias.map(GpuValues::into_bf16);
+            matmul_with(left, right, out, Epilogue { bias, ..Epilogue::NONE });
+        }
         GpuValues::F32(out) | GpuValues::F32WithBf16Copy(out, _) => {
-            matmul_into(left, right, out, false)
+            let bias = bias.map(GpuValues::into_f32);
+            matmul_with(left, right, out, Epilogue { bias, ..Epilogue::NONE });
         }
     }
     out
 }
 
 /// Computes `out = left · right`, or `out += left · right` if `accumulate` is set.
-pub(super) fn matmul_into<T: Element>(
+pub(super) fn matmul_into(
+    left: &MatmulOperand,
+    right: &MatmulOperand,
+    out: &Buffer,
+    accumulate: bool,
+) {
+    matmul_with(left, right, out, Epilogue { addend: accumulate.then(|| out.clone()), bias: None });
+}
+
+/// Computes `out = left · right`, plus the epilogue's terms. The rows of `out` may be padded.
+pub(super) fn matmul_with<T: Element>(
     left: &MatmulOperand,
     right: &MatmulOperand,
     out: &Buffer<T>,
-    accumulate: bool,
+    epilogue: Epilogue<T>,
 ) {
+    let gpu = out.gpu();
+    let out = Matrix::padded(out.clone(), right.shape()[1], out.len() / left.shape()[0]);
     match (&left.values, &right.values) {
         (GpuValues::F32(a), GpuValues::F32(b)) => {
-            out.gpu().matmul([&left.to_matrix(a), &right.to_matrix(b)], out, accumulate);
+            gpu.matmul_with([&left.to_matrix(a), &right.to_matrix(b)], &out, epilogue);
         }
         (GpuValues::Bf16(a), GpuValues::Bf16(b)) => {
-            out.gpu().matmul([&left.to_matrix(a), &right.to_matrix(b)], out, accumulate);
+            gpu.matmul_with([&left.to_matrix(a), &right.to_matrix(b)], &out, epilogue);
         }
         _ => panic!("the precision must not change during a pass"),
     }

@@ -3,13 +3,13 @@
 use burn::backend::flex::FlexTensor;
 use cuda::{Gpu, Grid};
 
-use super::{CheckCase, TypedSources, to_compute_values, typed, wrap_tensor};
+use super::{CheckCase, PackedSources, packed, to_compute_values, wrap_tensor};
 use crate::attention::HeadLayout;
 use crate::fused::FusedOp;
 use crate::rotary::{RotaryAngles, rotary};
 use crate::sequences::Sequences;
 
-pub(super) const SOURCE: TypedSources = typed!("rotary.cu");
+pub(super) const SOURCE: PackedSources = packed!("rotary.cu");
 
 #[derive(Clone, Debug)]
 pub(crate) struct GpuRotary {
@@ -35,7 +35,8 @@ impl GpuRotary {
         let position_count = sequences.map_or(angles.len() / half_head, Sequences::max_length);
         let row_positions = sequences.and_then(|sequences| sequences.to_gpu(*gpu)).map(|uploaded| uploaded.positions);
 
-        out.launch(&SOURCE, "rotary", Grid::new(rows, pairs.next_multiple_of(32).min(256)), &[
+        let kernels = out.kernels(&SOURCE, &[half_head]);
+        kernels.launch("rotary", Grid::new(rows, kernels.threads(pairs, 512)), &[
             &out, &qkv, &angles.to_gpu(*gpu), &row_positions, &position_count, &pairs, &rotated_pairs, &half_head, &direction,
         ]);
         wrap_tensor(&[rows, width], out)

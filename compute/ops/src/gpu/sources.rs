@@ -1,50 +1,64 @@
 //! Lists and loads the CUDA source files.
 
+use std::panic::resume_unwind;
+
+use cuda::library::LibraryInfo;
+use cuda::{Gpu, Source};
+
 use super::{
-    attention, convolution, cross_entropy, dropout, embedding, fast_attention, flat, group_norm,
-    linear, norm, optimizer, pooling, rotary, sums,
+    attention, convolution, cross_entropy, cudnn_attention, dropout, embedding, fast_attention,
+    flat, group_norm, linear, loading, norm, optimizer, pooling, rotary, sums,
 };
 
-/// All CUDA source files. Where a file appears twice, `[0]` is its f32 version and `[1]` its bf16
-/// version.
-pub const SOURCES: &[&cuda::Source] = &[
-    &flat::SOURCE[0],
-    &flat::SOURCE[1],
-    &cross_entropy::SOURCE[0],
-    &cross_entropy::SOURCE[1],
-    &optimizer::SOURCE,
-    &convolution::SOURCE,
-    &group_norm::SOURCE,
-    &pooling::SOURCE,
-    &super::loading::SOURCE,
-    &linear::SOURCE[0],
-    &linear::SOURCE[1],
-    &sums::SOURCE,
-    &norm::SOURCE[0],
-    &norm::SOURCE[1],
-    &attention::SOURCE[0],
-    &attention::SOURCE[1],
-    &fast_attention::SOURCE,
-    &rotary::SOURCE[0],
-    &rotary::SOURCE[1],
-    &embedding::SOURCE[0],
-    &embedding::SOURCE[1],
-    &dropout::SOURCE[0],
-    &dropout::SOURCE[1],
-];
+/// Returns every version of every CUDA source file. Those that compile slowly come first.
+pub fn sources() -> Vec<&'static Source> {
+    let versions: [&[Source]; 8] = [
+        &attention::SOURCE,
+        &linear::SOURCE,
+        &norm::SOURCE,
+        &cross_entropy::SOURCE,
+        &flat::SOURCE,
+        &rotary::SOURCE,
+        &embedding::SOURCE,
+        &dropout::SOURCE,
+    ];
+    let others = [
+        &optimizer::SOURCE,
+        &convolution::SOURCE,
+        &group_norm::SOURCE,
+        &pooling::SOURCE,
+        &loading::SOURCE,
+        &sums::SOURCE,
+        &fast_attention::SOURCE,
+    ];
+    versions.into_iter().flatten().chain(others).collect()
+}
 
-/// Loads the kernels needed for the GPU's precision, and verifies the tensor core kernels against
-/// the generic ones.
+/// Loads the kernels needed for the GPU's precision, and verifies the faster versions of attention
+/// against the generic one. All of this compiles in parallel.
 ///
 /// # Errors
 /// If NVRTC or the driver rejects a source file.
-pub fn load_kernels(gpu: cuda::Gpu) -> Result<(), cuda::Error> {
-    // Skip fast attention here. `verify_all` loads it, and falls back to the generic kernels if it
-    // fails to compile.
-    let generic_sources =
-        SOURCES.iter().filter(|source| source.name != fast_attention::SOURCE.name);
-    let mut required_sources = generic_sources
-        .filter(|source| super::computes_in_bf16(gpu) || source.real_type() != Some("bf16"));
-    required_sources.try_for_each(|source| gpu.load(source))?;
-    cuda::catch(|| fast_attention::verify_all(gpu))
+pub fn load_kernels(gpu: Gpu) -> Result<(), cuda::Error> {
+    // Verifying fast attention loads it, and falls back to the generic kernels if that fails.
+    let mut required_sources = sources();
+    required_sources.retain(|source| source.name != fast_attention::SOURCE.name);
+    required_sources
+        .retain(|source| super::computes_in_bf16(gpu) || source.real_type() != Some("bf16"));
+
+    let verifications: [fn(Gpu); 3] = [
+        fast_attention::verify_all,
+        |gpu| _ = cudnn_attention::is_verified(gpu, false),
+        |gpu| _ = cudnn_attention::is_verified(gpu, true),
+    ];
+    std::thread::scope(|scope| {
+        let threads = verifications.map(|verify| scope.spawn(move || cuda::catch(|| verify(gpu))));
+        gpu.load_all(&required_sources)?;
+        threads.into_iter().try_for_each(|it| it.join().unwrap_or_else(|it| resume_unwind(it)))
+    })
+}
+
+/// Describes cuDNN if this GPU computes attention with it, in its current precision.
+pub fn cudnn_in_use(gpu: Gpu) -> Option<&'static LibraryInfo> {
+    cudnn_attention::is_available(gpu).then(|| gpu.libraries().cudnn_info().ok())?
 }

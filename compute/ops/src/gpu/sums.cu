@@ -1,19 +1,22 @@
-// A block of 256 threads adds up `together` rows of 32 columns. `out` has a row for each such group of rows.
+// As in sums.rs.
+#define COLUMNS 16
+#define MAX_THREADS_PER_COLUMN 32
+
+// A block adds up `together` rows of COLUMNS columns. `out` has a row for each such group of rows.
 KERNEL column_sums(float* __restrict__ out, const float* __restrict__ values, i64 rows, i64 columns, i64 together) {
-    __shared__ float of_warps[8][32];
-    i64 tiles = (columns + 31) / 32, group = blockIdx.x / tiles;
-    int warp = threadIdx.x / 32, lane = threadIdx.x % 32;
-    i64 column = blockIdx.x % tiles * 32 + lane, first = group * together;
-    i64 end = first + together < rows ? first + together : rows;
+    __shared__ float parts[MAX_THREADS_PER_COLUMN][COLUMNS];
+    const i64 tiles = (columns + COLUMNS - 1) / COLUMNS, group = blockIdx.x / tiles;
+    const int part = threadIdx.x / COLUMNS, part_count = blockDim.x / COLUMNS, place = threadIdx.x % COLUMNS;
+    const i64 column = blockIdx.x % tiles * COLUMNS + place, first = group * together;
+    const int own_rows = column < columns ? (int)(min(together, rows - first) - part + part_count - 1) / part_count : 0;
+
     float sum = 0.0f;
-    if (column < columns) {
-#pragma unroll 8
-        for (i64 row = first + warp; row < end; row += 8) sum += values[row * columns + column];
-    }
-    of_warps[warp][lane] = sum;
+    auto load = [&](int turn) { return values[(first + part + turn * part_count) * columns + column]; };
+    in_batches<8>(0, own_rows, load, [&](int, float x) { sum += x; });
+    parts[part][place] = sum;
     __syncthreads();
-    if (warp == 0 && column < columns) {
-        for (int other = 1; other < 8; other++) sum += of_warps[other][lane];
+    if (part == 0 && column < columns) {
+        for (int other = 1; other < part_count; other++) sum += parts[other][place];
         out[group * columns + column] = sum;
     }
 }

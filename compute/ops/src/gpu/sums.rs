@@ -3,13 +3,16 @@
 use burn::backend::flex::FlexTensor;
 use cuda::{Buffer, Gpu, Grid, Source};
 
-use super::linear::{self, activation_backward, apply_activation, strip_grid};
-use super::{CheckCase, to_f32_buffer, to_gpu_values, wrap_tensor};
+use super::linear::{self, activation_backward, apply_activation, launch_strips};
+use super::{CheckCase, to_compute_values, to_f32_buffer, to_gpu_values, wrap_tensor};
 use crate::fused::FusedOp;
 use crate::linear::Activation;
 
 pub(super) const SOURCE: Source = cuda::source!("sums.cu");
 
+/// The columns that a thread block sums. Must match `sums.cu`, as must the next constant.
+const COLUMNS_PER_BLOCK: usize = 16;
+const MAX_THREADS_PER_COLUMN: usize = 32;
 /// Up to this many rows are summed in a single launch.
 const MAX_SINGLE_PASS_ROWS: usize = 2048;
 /// Larger inputs are first summed in groups of this many rows, to keep the whole GPU busy.
@@ -25,7 +28,10 @@ pub(super) fn column_sums(values: &Buffer, columns: usize) -> Buffer {
         (ROWS_PER_GROUP, rows.div_ceil(ROWS_PER_GROUP))
     };
     let out = gpu.alloc_uninit(groups * columns);
-    let grid = Grid::new(groups * columns.div_ceil(32), 256);
+    // A thread adds at least eight rows, and a block has whole warps.
+    let threads_per_column = group_rows.div_ceil(8).next_multiple_of(2);
+    let threads = COLUMNS_PER_BLOCK * threads_per_column.clamp(2, MAX_THREADS_PER_COLUMN);
+    let grid = Grid::new(groups * columns.div_ceil(COLUMNS_PER_BLOCK), threads);
     gpu.launch(&SOURCE, "column_sums", grid, &[&out, values, &rows, &columns, &group_rows]);
     if groups == 1 { out } else { column_sums(&out, columns) }
 }
@@ -35,15 +41,22 @@ pub(super) fn column_sums(values: &Buffer, columns: usize) -> Buffer {
 pub(crate) struct AddResidual {
     pub gpu: Gpu,
     pub shape: [usize; 2],
+    /// Whether the product that computed the branch has already added `x` and the bias to it. This
+    /// operation then only supplies their gradients.
+    pub is_added: bool,
 }
 
 impl<const N: usize> FusedOp<N> for AddResidual {
     type Saved = ();
 
     fn forward(&self, inputs: &[FlexTensor; N], _save_for_backward: bool) -> (FlexTensor, ()) {
-        let Self { gpu, shape: [rows, columns] } = *self;
+        let Self { gpu, shape: [_, columns], is_added } = *self;
+        if is_added {
+            return (inputs[1].clone(), ());
+        }
+
         let x = to_f32_buffer(gpu, &inputs[0]);
-        let branch = to_gpu_values(gpu, &inputs[1]);
+        let branch = to_gpu_values(gpu, &inputs[1]).into_aligned();
         let bias = inputs.get(2).map(|bias| to_f32_buffer(gpu, bias));
         assert!(
             x.len() == branch.len() && bias.iter().all(|bias| bias.len() == columns),
@@ -51,13 +64,8 @@ impl<const N: usize> FusedOp<N> for AddResidual {
         );
 
         let out = gpu.alloc_uninit::<f32>(x.len());
-        let grid = strip_grid(self.shape);
-        branch.launch(
-            &linear::SOURCE,
-            "add_branch",
-            grid,
-            &[&out, &x, &branch, &bias, &rows, &columns],
-        );
+        let kernels = branch.kernels(&linear::SOURCE, &[columns]);
+        launch_strips(kernels, "add_branch", self.shape, &[&out, &x, &branch, &bias]);
         (wrap_tensor(&self.shape, out), ())
     }
 
@@ -85,7 +93,7 @@ fn bias_gradients(
 ) -> [Option<FlexTensor>; 2] {
     // No activation (`None`), but a bias (`true`).
     let (d_matrix, partial_sums) =
-        activation_backward(to_gpu_values(gpu, gradient), [rows, columns, columns], None, true);
+        activation_backward(to_compute_values(gpu, gradient), [rows, columns], None, true);
     let d_bias = partial_sums
         .map(|partial_sums| wrap_tensor(&[columns], column_sums(&partial_sums, columns)));
     [Some(wrap_tensor(&[rows, columns], d_matrix)), d_bias]
@@ -101,7 +109,7 @@ impl FusedOp<2> for AddBias {
     type Saved = ();
 
     fn forward(&self, [x, bias]: &[FlexTensor; 2], _save_for_backward: bool) -> (FlexTensor, ()) {
-        let x = to_gpu_values(self.gpu, x);
+        let x = to_gpu_values(self.gpu, x).into_aligned();
         let bias = Some(to_f32_buffer(self.gpu, bias));
         (wrap_tensor(&self.shape, apply_activation(&x, self.shape, &bias, Activation::None)), ())
     }
@@ -133,6 +141,7 @@ pub(super) fn check_cases() -> Vec<CheckCase> {
 
     let all_cases = [
         bias_case([37, 70]),
+        bias_case([611, 24]),
         // The bias gradient is first summed in strips of 32 rows, so this size needs two passes.
         bias_case([32 * MAX_SINGLE_PASS_ROWS + 11, 1]),
         residual_case(false),

@@ -9,7 +9,7 @@ use std::ops::Range;
 use cuda::{Argument, Buffer, Gpu, Grid, Precision, Source};
 use half::bf16;
 
-use super::flat::SOURCE;
+use super::flat::launch_elementwise;
 
 /// A CUDA source file compiled twice: with its element type `real` as `float`, and as `bf16`.
 pub(crate) type TypedSources = [Source; 2];
@@ -22,12 +22,64 @@ macro_rules! typed {
 }
 pub(crate) use typed;
 
+/// Like [`TypedSources`], each compiled twice again: with `PACK` as 1, and as [`PACK_LEN`].
+pub(crate) type PackedSources = [Source; 4];
+
+/// The elements that a thread loads at once where the sizes allow it. See `packs.cuh`.
+pub(crate) const PACK_LEN: usize = 8;
+
+/// Builds the [`PackedSources`] for a file in the caller's directory.
+macro_rules! packed {
+    ($name:literal) => {
+        [
+            cuda::source!($name, float, 1),
+            cuda::source!($name, bf16, 1),
+            cuda::source!($name, float, 8),
+            cuda::source!($name, bf16, 8),
+        ]
+    };
+}
+pub(crate) use packed;
+
+/// The version of a file's kernels that fits an element type and some sizes.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Kernels {
+    gpu: Gpu,
+    source: &'static Source,
+    /// The file's `PACK`.
+    pub pack_len: usize,
+}
+
+impl Kernels {
+    /// Chooses the wide version if each of `sizes` is a whole number of packs. The kernels' buffers
+    /// must then be aligned.
+    pub(crate) fn new(
+        sources: &'static PackedSources,
+        gpu: Gpu,
+        is_bf16: bool,
+        sizes: &[usize],
+    ) -> Self {
+        let is_wide = sizes.iter().all(|size| size.is_multiple_of(PACK_LEN));
+        let source = &sources[2 * usize::from(is_wide) + usize::from(is_bf16)];
+        Self { gpu, source, pack_len: if is_wide { PACK_LEN } else { 1 } }
+    }
+
+    pub(crate) fn launch(self, name: &str, grid: Grid, arguments: &[&dyn Argument]) {
+        self.gpu.launch(self.source, name, grid, arguments);
+    }
+
+    /// Returns the threads of a block with one for each pack of `len` elements, up to `max_threads`.
+    pub(crate) fn threads(self, len: usize, max_threads: usize) -> usize {
+        len.div_ceil(self.pack_len).next_multiple_of(32).clamp(32, max_threads)
+    }
+}
+
 /// A GPU buffer of either element type, passed to kernels as `real*`.
 #[derive(Clone, Debug)]
 pub(crate) enum GpuValues {
     F32(Buffer),
     Bf16(Buffer<bf16>),
-    /// Master weights, and a rounded copy for matmuls.
+    /// Master weights or the gradient of the residual stream, and a rounded copy for matmuls.
     F32WithBf16Copy(Buffer, Buffer<bf16>),
 }
 
@@ -126,11 +178,8 @@ impl GpuValues {
         match self {
             Self::F32(buffer) | Self::F32WithBf16Copy(buffer, _) => buffer,
             Self::Bf16(buffer) => {
-                let gpu = buffer.gpu();
-                let len = buffer.len();
-                let out: Buffer = gpu.alloc_uninit(len);
-                // `SOURCE[1]` is the bf16 version of the kernels.
-                gpu.launch(&SOURCE[1], "widen", Grid::elementwise(len), &[&out, &buffer, &len]);
+                let out: Buffer = buffer.gpu().alloc_uninit(buffer.len());
+                launch_elementwise("widen", &[&out.clone().into(), &buffer.into()]);
                 out
             }
         }
@@ -140,10 +189,8 @@ impl GpuValues {
         match self {
             Self::Bf16(buffer) | Self::F32WithBf16Copy(_, buffer) => buffer,
             Self::F32(buffer) => {
-                let gpu = buffer.gpu();
-                let len = buffer.len();
-                let out: Buffer<bf16> = gpu.alloc_uninit(len);
-                gpu.launch(&SOURCE[1], "narrow", Grid::elementwise(len), &[&out, &buffer, &len]);
+                let out: Buffer<bf16> = buffer.gpu().alloc_uninit(buffer.len());
+                launch_elementwise("narrow", &[&out.clone().into(), &buffer.into()]);
                 out
             }
         }
@@ -152,6 +199,27 @@ impl GpuValues {
     /// Converts to the GPU's compute precision.
     pub(crate) fn into_compute_precision(self) -> Self {
         if computes_in_bf16(self.gpu()) { self.into_bf16().into() } else { self.into_f32().into() }
+    }
+
+    /// Returns the position of the first element in the GPU's memory, counted in elements.
+    pub(crate) fn element_address(&self) -> usize {
+        match self {
+            Self::F32(buffer) | Self::F32WithBf16Copy(buffer, _) => buffer.address() as usize / 4,
+            Self::Bf16(buffer) => buffer.address() as usize / 2,
+        }
+    }
+
+    /// Copies the values if they are not aligned for wide accesses. Drops a secondary bf16 copy.
+    pub(crate) fn into_aligned(self) -> Self {
+        match self {
+            Self::F32(buffer) | Self::F32WithBf16Copy(buffer, _) => buffer.into_aligned().into(),
+            Self::Bf16(buffer) => buffer.into_aligned().into(),
+        }
+    }
+
+    /// Calls [`Kernels::new`] for this buffer's element type.
+    pub(crate) fn kernels(&self, sources: &'static PackedSources, sizes: &[usize]) -> Kernels {
+        Kernels::new(sources, self.gpu(), self.is_bf16(), sizes)
     }
 
     /// Launches the version of a kernel that matches this buffer's element type.
@@ -173,9 +241,8 @@ impl Argument for GpuValues {
             Self::Bf16(buffer) => buffer.bits(parameter_type),
         }
     }
-}
 
-/// Converts optional values to a kernel argument, with a null pointer for `None`.
-pub(crate) fn or_null(values: &Option<GpuValues>) -> &dyn Argument {
-    values.as_ref().map_or(&None::<Buffer>, |values| values)
+    fn traffic(&self) -> usize {
+        self.len() * if self.is_bf16() { size_of::<bf16>() } else { size_of::<f32>() }
+    }
 }

@@ -5,7 +5,7 @@
 
 use burn::tensor::Tensor;
 
-use crate::block::{Block, ForwardContext, Model};
+use crate::block::{Block, ForwardContext, Loss, Model};
 use crate::transformer::adapter::{LayerAdapter, LayerMatrix};
 use crate::transformer::architecture::Architecture;
 use crate::transformer::family::ModelFamily;
@@ -18,9 +18,6 @@ struct WeightAndBias<'a> {
     weight: &'a Tensor<1>,
     bias: Option<&'a Tensor<1>>,
 }
-
-/// A linear layer's output, and any bias that has not been added yet.
-type ResidualBranch = (Tensor<2>, Option<Tensor<1>>);
 
 /// A layer's parameters by role, in the order of [`Architecture::layer_params`].
 struct LayerParams<'a> {
@@ -105,30 +102,16 @@ impl<'a> LayerParams<'a> {
         dropout: f32,
         mode: Mode,
     ) -> Tensor<2> {
-        let add_residual = |x, (branch, bias), name: &str| {
-            ops::add_branch(
-                x,
-                branch,
-                bias,
-                Some((dropout, &format!("layers.{index}.{name}"), mode)),
-                self.stack,
-            )
+        let add_branch = |x, input, weights, matrix, group, name: &str| {
+            let dropout = (dropout, &*format!("layers.{index}.{name}"), mode);
+            let updates = self.lora_updates(matrix, group);
+            add_row_parallel_linear([x, input], weights, updates, group, dropout, self.stack)
         };
 
-        let attention_output = attend(self.project_qkv(x.clone(), angles));
-        let updates = self.lora_updates(LayerMatrix::Output, &self.attention_group);
-        let x = add_residual(
-            x,
-            row_parallel_linear(
-                attention_output,
-                self.output,
-                updates,
-                &self.attention_group,
-                self.stack,
-            ),
-            "attention",
-        );
-        add_residual(x.clone(), self.mlp(x), "mlp")
+        let attended = attend(self.project_qkv(x.clone(), angles));
+        let group = &self.attention_group;
+        let x = add_branch(x, attended, self.output, LayerMatrix::Output, group, "attention");
+        add_branch(x.clone(), self.mlp_hidden(x), self.down, LayerMatrix::Down, self.group, "mlp")
     }
 
     /// Computes each row's queries, keys and values, applying RoPE if `angles` is given.
@@ -158,7 +141,7 @@ impl<'a> LayerParams<'a> {
         }
     }
 
-    fn mlp(&self, x: Tensor<2>) -> ResidualBranch {
+    fn mlp_hidden(&self, x: Tensor<2>) -> Tensor<2> {
         let family = self.architecture.family;
         let activation = match family {
             ModelFamily::Gpt2 => Activation::Gelu,
@@ -169,47 +152,34 @@ impl<'a> LayerParams<'a> {
             apply_norm(family, x, self.mlp_norm, self.stack),
             self.group,
         );
-        let hidden = apply_linear(
-            normed,
-            self.up,
-            self.lora_updates(LayerMatrix::Up, self.group),
-            activation,
-            self.stack,
-        );
-        row_parallel_linear(
-            hidden,
-            self.down,
-            self.lora_updates(LayerMatrix::Down, self.group),
-            self.group,
-            self.stack,
-        )
+        let updates = self.lora_updates(LayerMatrix::Up, self.group);
+        apply_linear(normed, self.up, updates, activation, self.stack)
     }
 }
 
-/// Applies a linear layer whose inputs are sharded, and sums the result across ranks.
-///
-/// With several ranks, the bias is returned separately so that it is added only once, after the
-/// sum. On a GPU it is also returned, to be fused with the residual addition.
-fn row_parallel_linear(
-    x: Tensor<2>,
+/// Ends a residual branch: applies a linear layer to `x`, whose columns are sharded, sums the result
+/// across ranks, and adds it to `residual`. `dropout` is as for [`ops::add_branch`].
+fn add_row_parallel_linear(
+    [residual, x]: [Tensor<2>; 2],
     WeightAndBias { weight, bias }: WeightAndBias<'_>,
     updates: Vec<LoraPair>,
     group: &TensorGroup,
+    dropout: (f32, &str, Mode),
     stack: Stack,
-) -> ResidualBranch {
-    if group.rank_count() == 1 && !FlatBuffer::from(x.clone()).is_on_device() {
-        return (
-            apply_linear(x, WeightAndBias { weight, bias }, updates, Activation::None, stack),
-            None,
-        );
+) -> Tensor<2> {
+    let is_whole = group.rank_count() == 1;
+    if is_whole && updates.is_empty() && dropout.0 == 0.0 {
+        return ops::add_linear(residual, x, weight.clone(), bias.cloned(), stack);
     }
-    (
-        ops::leave_tensor_parallel(
-            apply_linear(x, WeightAndBias { weight, bias: None }, updates, Activation::None, stack),
-            group,
-        ),
-        bias.cloned(),
-    )
+
+    // With several ranks, the bias is added only once, after the sum. A GPU also adds it late,
+    // together with the residual.
+    let adds_bias_early = is_whole && !FlatBuffer::from(x.clone()).is_on_device();
+    let (early_bias, late_bias) = if adds_bias_early { (bias, None) } else { (None, bias) };
+    let weights = WeightAndBias { weight, bias: early_bias };
+    let branch = apply_linear(x, weights, updates, Activation::None, stack);
+    let branch = ops::leave_tensor_parallel(branch, group);
+    ops::add_branch(residual, branch, late_bias.cloned(), Some(dropout), stack)
 }
 
 fn apply_norm(
@@ -239,14 +209,14 @@ fn apply_linear(
     ops::lora_linear(x, weight.clone(), bias.cloned(), activation, updates, stack)
 }
 
-/// Computes each row's logits for this rank's vocabulary shard. `params` holds the head's
-/// parameters.
-fn compute_logits(
+/// Applies the final norm. Returns the input of the output layer, and that layer's weight for this
+/// rank's vocabulary shard. `params` holds the head's parameters.
+fn prepare_output_layer(
     architecture: Architecture,
     params: &[Tensor<1>],
     x: Tensor<2>,
     group: &TensorGroup,
-) -> Tensor<2> {
+) -> (Tensor<2>, Tensor<1>) {
     let [scale, shift @ .., weight] = params else { panic!("a head has a norm and a weight") };
     let normed = apply_norm(
         architecture.family,
@@ -254,11 +224,7 @@ fn compute_logits(
         WeightAndBias { weight: scale, bias: shift.first() },
         Stack::SINGLE,
     );
-    let normed = ops::enter_tensor_parallel(normed, group);
-    if architecture.tied {
-        return ops::linear_transposed(normed, weight.clone());
-    }
-    ops::linear(normed, weight.clone(), None, Activation::None, Stack::SINGLE)
+    (ops::enter_tensor_parallel(normed, group), weight.clone())
 }
 
 /// Builds the embedding block: token embeddings, plus position embeddings if the family has them.
@@ -322,9 +288,19 @@ pub(super) fn head(architecture: Architecture) -> Block {
         let [batch, features] = x.dims();
         let sequence_length = features / width;
         let x = x.reshape([batch * sequence_length, width]);
-        let logits = compute_logits(architecture, params, x, &context.group);
+        let (normed, weight) = prepare_output_layer(architecture, params, x, &context.group);
+        let logits = match architecture.tied {
+            true => ops::linear_transposed(normed, weight),
+            false => ops::linear(normed, weight, None, Activation::None, Stack::SINGLE),
+        };
         let [_, vocabulary_size] = logits.dims();
         logits.reshape([batch, sequence_length * vocabulary_size])
+    })
+    .with_fused_loss(move |params, x, targets, ForwardContext { group, .. }| {
+        let (normed, weight) = prepare_output_layer(architecture, params, x, group);
+        let (sum, correct_count) =
+            ops::output_loss(normed, weight, architecture.tied, targets, group);
+        Loss { sum, correct_count }
     })
 }
 

@@ -159,6 +159,8 @@ fn tree_sum(sums: &[f64]) -> f64 {
     match sums {
         [] => 0.0,
         [one] => *one,
+        // The same tree without the recursion, because the GPU idles while the host adds.
+        [a, b, c, d, e, f, g, h] => ((a + b) + (c + d)) + ((e + f) + (g + h)),
         _ => {
             let (left, right) = sums.split_at(sums.len().next_power_of_two() / 2);
             tree_sum(left) + tree_sum(right)

@@ -320,6 +320,10 @@ impl BlockHost for StageHost<'_> {
         self.lane_gradients[entry].accumulate(gradient);
     }
 
+    fn take_gradient(&mut self, entry: usize) -> FlatBuffer {
+        std::mem::take(&mut self.lane_gradients[entry])
+    }
+
     fn finish_block(&mut self, block: usize) -> Result<(), PassAbandoned> {
         // Check first, so that values computed in a broken tensor group never reach other ranks.
         self.check()?;

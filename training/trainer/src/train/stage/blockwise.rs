@@ -233,6 +233,11 @@ impl BlockHost for SingleBlockHost<'_, '_> {
         }
     }
 
+    fn take_gradient(&mut self, entry: usize) -> FlatBuffer {
+        let is_owned = self.stage.source.table.entries[entry].block == self.block;
+        if is_owned { self.stage.take_gradient(entry) } else { FlatBuffer::default() }
+    }
+
     fn finish_block(&mut self, block: usize) -> Result<(), PassAbandoned> {
         self.stage.finish_block(block)
     }
