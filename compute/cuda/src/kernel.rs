@@ -1,6 +1,7 @@
 //! Launches kernels. The arguments are checked against the parameters in the source, which the driver does not do.
 
 use std::collections::HashMap;
+use std::collections::hash_map::Entry;
 use std::ffi::{CString, c_void};
 use std::panic::resume_unwind;
 use std::ptr::null_mut;
@@ -143,37 +144,6 @@ macro_rules! integers {
 
 integers!(usize, u64, u32, i64, i32, bool);
 
-impl LoadedModules {
-    fn get_or_load(
-        &mut self,
-        gpu: Gpu,
-        source: &Source,
-        compiled_code: Option<Vec<u8>>,
-    ) -> Result<&HashMap<&'static str, LoadedKernel>, Error> {
-        if !self.0.contains_key(source.name) {
-            let code = compiled_code.map_or_else(|| gpu.compile(source), Ok)?;
-            let mut module = null_mut();
-            let mut kernels = HashMap::new();
-            // SAFETY: the code comes from NVRTC, and the call writes one handle. The module is
-            // never unloaded.
-            unsafe { driver!(gpu, cuModuleLoadData(&mut module, code.as_ptr().cast())) }?;
-
-            for (name, parameters) in source.kernels() {
-                let mut function = null_mut();
-                let c_name = CString::new(name).expect("a name has no NUL");
-                // SAFETY: the driver writes only to `function`.
-                unsafe {
-                    driver!(gpu, cuModuleGetFunction(&mut function, module, c_name.as_ptr()))
-                }?;
-                kernels.insert(name, LoadedKernel { function: RawHandle(function), parameters });
-            }
-            self.0.insert(source.name, kernels);
-        }
-
-        Ok(&self.0[source.name])
-    }
-}
-
 impl Gpu {
     /// Compiles and loads a source now instead of at its first launch. Loading may synchronize the
     /// whole GPU.
@@ -181,7 +151,30 @@ impl Gpu {
     /// # Errors
     /// If NVRTC or the driver rejects the source.
     pub fn load(self, source: &Source) -> Result<(), Error> {
-        self.lock_modules().get_or_load(self, source, None).map(drop)
+        if self.lock_modules().0.contains_key(source.name) {
+            return Ok(());
+        }
+
+        // Do not hold the lock while compiling, so that other threads can compile and launch.
+        let code =
+            self.libraries().compiler.compile_cached(source, self.properties().architecture)?;
+        let mut modules = self.lock_modules();
+        let Entry::Vacant(entry) = modules.0.entry(source.name) else { return Ok(()) };
+        let mut module = null_mut();
+        // SAFETY: the code comes from NVRTC, and the call writes one handle. The module is never
+        // unloaded.
+        unsafe { driver!(self, cuModuleLoadData(&mut module, code.as_ptr().cast())) }?;
+
+        let mut kernels = HashMap::new();
+        for (name, parameters) in source.kernels() {
+            let mut function = null_mut();
+            let c_name = CString::new(name).expect("a name has no NUL");
+            // SAFETY: the driver writes only to `function`.
+            unsafe { driver!(self, cuModuleGetFunction(&mut function, module, c_name.as_ptr())) }?;
+            kernels.insert(name, LoadedKernel { function: RawHandle(function), parameters });
+        }
+        entry.insert(kernels);
+        Ok(())
     }
 
     /// Like [`Gpu::load`] for each source, but compiles on all cores.
@@ -191,15 +184,7 @@ impl Gpu {
     pub fn load_all(self, sources: &[&Source]) -> Result<(), Error> {
         let queue = Mutex::new(sources.iter());
         let next_source = || queue.lock().unwrap_or_else(PoisonError::into_inner).next();
-        let load_from_queue = || {
-            while let Some(source) = next_source() {
-                if !self.lock_modules().0.contains_key(source.name) {
-                    let code = self.compile(source)?;
-                    self.lock_modules().get_or_load(self, source, Some(code))?;
-                }
-            }
-            Ok(())
-        };
+        let load_from_queue = || std::iter::from_fn(next_source).try_for_each(|it| self.load(it));
 
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         std::thread::scope(|scope| {
@@ -207,10 +192,6 @@ impl Gpu {
                 (0..cores.min(sources.len())).map(|_| scope.spawn(load_from_queue)).collect();
             threads.into_iter().try_for_each(|it| it.join().unwrap_or_else(|it| resume_unwind(it)))
         })
-    }
-
-    fn compile(self, source: &Source) -> Result<Vec<u8>, Error> {
-        self.libraries().compiler.compile_cached(source, self.properties().architecture)
     }
 
     fn lock_modules(self) -> MutexGuard<'static, LoadedModules> {
@@ -234,9 +215,9 @@ impl Stream {
             return;
         }
 
-        let mut modules = self.gpu.lock_modules();
-        let LoadedKernel { function, parameters } =
-            &unwrap_or_raise(modules.get_or_load(self.gpu, source, None))[name];
+        unwrap_or_raise(self.gpu.load(source));
+        let modules = self.gpu.lock_modules();
+        let LoadedKernel { function, parameters } = &modules.0[source.name][name];
         assert_eq!(arguments.len(), parameters.len(), "wrong number of arguments for {name}");
 
         let encode_argument =

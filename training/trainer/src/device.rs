@@ -64,7 +64,12 @@ pub(crate) fn cuda_precision(precision: Precision) -> cuda::Precision {
 ///
 /// [`api::fingerprint`] decides whether a job can resume under a given fingerprint.
 pub(crate) fn job_fingerprint(spec: &JobSpec, device: &Device) -> String {
-    let fingerprint = fingerprint(&spec.resources, device);
+    let mut fingerprint = fingerprint(&spec.resources, device);
+    // cuDNN computes only attention, so other algorithms do not depend on it.
+    let gpu = device.gpu().filter(|_| spec.algorithm == "transformer");
+    if let Some(cudnn) = gpu.and_then(ops::gpu::cudnn_in_use) {
+        fingerprint += &format!(" cudnn={}", cudnn.version);
+    }
     match spec.parallel.gradient_precision {
         GradientPrecision::F32 => fingerprint,
         GradientPrecision::Bf16 => format!("{fingerprint} {BF16_GRADIENTS}"),
@@ -100,8 +105,6 @@ fn gpu_fingerprint(gpu: cuda::Gpu, precision_suffix: &str) -> String {
         gpu.libraries().library_info().each_ref().map(|library| &library.version);
     let kernels =
         cuda::source_digest(&[ops::gpu::sources(), vec![&nccl::SOURCE]].concat()).to_hex();
-    let cudnn =
-        ops::gpu::cudnn_in_use(gpu).map_or(String::new(), |it| format!(" cudnn={}", it.version));
 
     let format_variable = |name: &&str| Some(format!(" {name}={}", std::env::var(name).ok()?));
     let variables: String = CUBLAS_VARIABLES.iter().filter_map(format_variable).collect();
@@ -113,7 +116,7 @@ fn gpu_fingerprint(gpu: cuda::Gpu, precision_suffix: &str) -> String {
     };
 
     format!(
-        "cuda {name} sm_{architecture}x{multiprocessors}{precision_suffix} cublas={cublas}{variables} nvrtc={nvrtc} kernels={}{cudnn}{rejected_kernels}",
+        "cuda {name} sm_{architecture}x{multiprocessors}{precision_suffix} cublas={cublas}{variables} nvrtc={nvrtc} kernels={}{rejected_kernels}",
         &kernels[..12]
     )
 }

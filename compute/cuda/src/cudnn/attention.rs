@@ -21,7 +21,7 @@ use crate::buffer::Buffer;
 use crate::error::{Error, catch, unwrap_or_raise};
 use crate::gpu::Gpu;
 
-/// The sizes of one call. Each shape is compiled separately, which takes about half a second.
+/// The sizes of one call. Each shape is compiled separately, which takes a second or two.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct AttentionShape {
     /// The number of sequences.
@@ -124,11 +124,25 @@ impl std::fmt::Debug for AttentionPlan {
 type AttentionPlans = HashMap<AttentionShape, Result<Arc<AttentionPlan>, Error>>;
 
 impl Gpu {
-    /// Returns the plan for a shape, which is compiled on first use.
+    /// Returns the plans for two shapes, which are compiled on first use, both at once.
     ///
     /// # Errors
-    /// [`Error::Unavailable`] if cuDNN is missing, or does not support the shape on this GPU.
-    pub fn attention_plan(self, shape: AttentionShape) -> Result<Arc<AttentionPlan>, Error> {
+    /// [`Error::Unavailable`] if cuDNN is missing, or does not support a shape on this GPU.
+    pub fn attention_plans(
+        self,
+        [first, second]: [AttentionShape; 2],
+    ) -> Result<[Arc<AttentionPlan>; 2], Error> {
+        if !self.lock_state::<AttentionPlans>().contains_key(&second) {
+            // A plan that fails here for a passing reason is tried again below.
+            std::thread::scope(|scope| {
+                scope.spawn(|| self.attention_plan(second).is_ok());
+                self.attention_plan(first)
+            })?;
+        }
+        Ok([self.attention_plan(first)?, self.attention_plan(second)?])
+    }
+
+    fn attention_plan(self, shape: AttentionShape) -> Result<Arc<AttentionPlan>, Error> {
         let lock_plans = || self.lock_state::<AttentionPlans>();
         if let Some(plan) = lock_plans().get(&shape) {
             return plan.clone();

@@ -21,9 +21,12 @@ const MAX_WORKSPACE_BYTES: usize = 1 << 30;
 const HOPPER: u32 = 90;
 /// The side of cuDNN's tiles. Shorter sequences gain nothing.
 const TILE_LEN: usize = 128;
-/// Every call for packed sequences has this many slots, memory permitting, so that few shapes need
-/// compiling.
-const PACKED_BATCH: usize = 32;
+/// A call for packed sequences has slots for this many positions, and at most this many slots. The
+/// slots depend only on the length, so that few shapes need compiling.
+const PACKED_POSITIONS: usize = 1 << 16;
+const MAX_PACKED_SLOTS: usize = 32;
+/// If padding every sequence to the longest multiplies the rows by more, our kernels are faster.
+const MAX_PADDING_FACTOR: usize = 4;
 
 /// The compiled calls for one microbatch.
 #[derive(Clone, Debug)]
@@ -33,7 +36,11 @@ pub(super) struct CudnnAttention {
 }
 
 /// Returns the shapes of the forward and backward calls, unless our kernels should run.
-fn call_shapes(sequences: &Sequences, heads: HeadLayout) -> Option<[AttentionShape; 2]> {
+fn call_shapes(
+    sequences: &Sequences,
+    heads: HeadLayout,
+    workspace_bytes: usize,
+) -> Option<[AttentionShape; 2]> {
     let max_length = sequences.max_length();
     if max_length < TILE_LEN || ![64, 128].contains(&heads.head_dim) {
         return None;
@@ -41,17 +48,24 @@ fn call_shapes(sequences: &Sequences, heads: HeadLayout) -> Option<[AttentionSha
 
     let is_packed = !sequences.is_uniform() || !max_length.is_multiple_of(TILE_LEN);
     let length = if is_packed { max_length.next_power_of_two() } else { max_length };
+    if sequences.count() * length > MAX_PADDING_FACTOR * sequences.total_rows() {
+        return None;
+    }
+    let slots = match is_packed {
+        true => (PACKED_POSITIONS / length).clamp(1, MAX_PACKED_SLOTS),
+        false => sequences.count(),
+    };
+
     // A group is one sequence's key/value head with its query heads.
     let group_bytes = heads.group_size() * length * length * size_of::<bf16>();
-    let max_groups = (super::tune("WORKSPACE", MAX_WORKSPACE_BYTES >> 20) << 20) / group_bytes;
+    let max_groups = workspace_bytes / group_bytes;
     let largest_divisor =
         |count: usize, limit: usize| (1..=limit.min(count)).rfind(|it| count.is_multiple_of(*it));
     let kv_heads = largest_divisor(heads.kv_heads, max_groups)?;
-    let batch = if is_packed { PACKED_BATCH } else { sequences.count() };
-    let batch = largest_divisor(batch, max_groups / heads.kv_heads).unwrap_or(1);
+    let batch = largest_divisor(slots, max_groups / heads.kv_heads).unwrap_or(1);
 
     let forward = AttentionShape {
-        batch: if is_packed { PACKED_BATCH } else { sequences.count() },
+        batch: slots,
         length,
         query_heads: heads.query_heads,
         kv_heads: heads.kv_heads,
@@ -77,13 +91,14 @@ pub(super) fn is_available(gpu: Gpu) -> bool {
 pub(super) fn is_verified(gpu: Gpu, is_packed: bool) -> bool {
     let name = if is_packed { "cudnn_packed_attention" } else { "cudnn_attention" };
     let verify = || {
-        // Between them, the two comparisons cover both head sizes.
-        let (head_dim, sequences) = match is_packed {
-            true => (128, Sequences::from_lengths([3, 200, 1, 131])),
-            false => (64, Sequences::uniform(2, 3 * TILE_LEN)),
+        // Between them, the two comparisons cover both head sizes, heads with and without groups,
+        // and backward calls for some of the sequences and for some of the heads.
+        let (sequences, query_heads, head_dim, workspace_bytes) = match is_packed {
+            true => (Sequences::from_lengths([3, 200, 1, 131]), 4, 128, 1 << 18),
+            false => (Sequences::uniform(4, 2 * TILE_LEN), 2, 64, 1 << 19),
         };
-        let heads = HeadLayout { query_heads: 4, kv_heads: 2, head_dim };
-        let shapes = call_shapes(&sequences, heads).expect("cuDNN takes these sizes");
+        let heads = HeadLayout { query_heads, kv_heads: 2, head_dim };
+        let shapes = call_shapes(&sequences, heads, workspace_bytes).expect("cuDNN takes them");
         let attention = CudnnAttention::compile(gpu, shapes).unwrap_or_else(|error| error.raise());
         let backend = AttentionBackend::Cudnn(attention);
         compare_with_generic(&GpuAttention { gpu, sequences, heads, backend })
@@ -94,8 +109,12 @@ pub(super) fn is_verified(gpu: Gpu, is_packed: bool) -> bool {
 impl CudnnAttention {
     /// Returns the calls for a microbatch, if cuDNN is verified and supports its shape.
     pub(super) fn new(gpu: Gpu, sequences: &Sequences, heads: HeadLayout) -> Option<Self> {
-        let shapes = call_shapes(sequences, heads)
-            .filter(|[forward, _]| is_verified(gpu, forward.is_packed))?;
+        let shapes = call_shapes(
+            sequences,
+            heads,
+            super::tune("WORKSPACE", MAX_WORKSPACE_BYTES >> 20) << 20,
+        )
+        .filter(|[forward, _]| is_verified(gpu, forward.is_packed))?;
         match Self::compile(gpu, shapes) {
             Ok(attention) => Some(attention),
             Err(cuda::Error::Unavailable(_)) => None,
@@ -103,8 +122,8 @@ impl CudnnAttention {
         }
     }
 
-    fn compile(gpu: Gpu, [forward, backward]: [AttentionShape; 2]) -> Result<Self, cuda::Error> {
-        Ok(Self { forward: gpu.attention_plan(forward)?, backward: gpu.attention_plan(backward)? })
+    fn compile(gpu: Gpu, shapes: [AttentionShape; 2]) -> Result<Self, cuda::Error> {
+        gpu.attention_plans(shapes).map(|[forward, backward]| Self { forward, backward })
     }
 
     /// Returns the length of the log-sum-exp buffer, which includes padding and empty slots.
@@ -163,9 +182,10 @@ mod tests {
     #[test]
     fn backward_calls_cover_the_microbatch_within_the_workspace() {
         let heads = HeadLayout { query_heads: 24, kv_heads: 6, head_dim: 64 };
-        for lengths in [vec![1024; 60], vec![4096; 3], vec![8192], vec![5, 3000, 77], vec![1000]] {
+        for lengths in [vec![1024; 60], vec![4096; 3], vec![8192], vec![5, 3000, 777], vec![1000]] {
             let sequences = Sequences::from_lengths(lengths);
-            let [forward, backward] = call_shapes(&sequences, heads).expect("supported");
+            let [forward, backward] =
+                call_shapes(&sequences, heads, MAX_WORKSPACE_BYTES).expect("supported");
             let AttentionShape { batch, query_heads, kv_heads, length, .. } = backward;
 
             assert!(2 * batch * query_heads * length * length <= MAX_WORKSPACE_BYTES);
@@ -174,6 +194,11 @@ mod tests {
             assert!(batch == 1 || kv_heads == heads.kv_heads);
             assert!(length >= sequences.max_length());
         }
-        assert_eq!(call_shapes(&Sequences::uniform(1, 32_768), heads), None);
+        for lengths in [vec![32_768], vec![4097, 5, 5, 5]] {
+            assert_eq!(
+                call_shapes(&Sequences::from_lengths(lengths), heads, MAX_WORKSPACE_BYTES),
+                None
+            );
+        }
     }
 }
