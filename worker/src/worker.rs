@@ -198,6 +198,7 @@ impl Worker {
             address,
             labels,
             endpoint_slots: options.endpoint_slots,
+            plaintext_data: config.worker.plaintext_data,
             ..detected_resources
         };
 

@@ -32,6 +32,16 @@ pub struct HostResources {
     /// request no CPUs, memory or GPUs. If this is 0, such tasks use the worker's regular slots.
     #[serde(skip_serializing_if = "crate::is_default")]
     pub endpoint_slots: u32,
+    /// `worker.plaintext_data`. Earlier releases do not report it.
+    #[serde(skip_serializing_if = "crate::is_default")]
+    pub plaintext_data: bool,
+}
+
+impl HostResources {
+    /// Returns whether the host's ranks are known to accept NCCL, which cannot encrypt.
+    pub fn allows_nccl(&self) -> bool {
+        self.plaintext_data || self.address.is_none_or(|address| address.is_loopback())
+    }
 }
 
 /// The hardware that a new job can get, once other work has ended.

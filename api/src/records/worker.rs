@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::ids::Name;
 use crate::price::HostPrice;
+use crate::protocol::tenant::IsolationSupport;
 use crate::resources::HostResources;
 
 /// Whether a worker takes tasks.
@@ -76,6 +77,9 @@ pub struct WorkerView {
     /// Whether the worker has its own certificate and key, instead of the cluster token.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_identity: bool,
+    /// What limits the projects whose tasks the worker gets. `None` if it serves all projects.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restriction: Option<IsolationSupport>,
 }
 
 /// A user's request to drain or undrain a worker. It is kept until the worker has confirmed it.

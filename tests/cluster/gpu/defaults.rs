@@ -54,9 +54,13 @@ fn a_new_job_takes_the_gpu_but_a_rerun_keeps_its_settings() {
 
     let output = submit(&job, &dir, &[]).finish().expect_code(0);
     assert_contains_all(&output.stderr, &[CHOICES, "H100"]);
-    assert_eq!(stored_settings(&dir, "tiny"), json!(["cuda", "bf16", 1, 4]));
+    assert_eq!(stored_settings(&dir, "tiny"), json!(["cuda", "bf16", 1, null]));
     let description = invoke_cli(&dir, &["job", "tiny"]).expect_code(0).stdout;
     assert_contains_all(&description, &["cuda in bf16", "4 samples in 1 lane"]);
+
+    let rerun = ["rerun", "tiny", "--name", "half", "--follow", "--set", "batch.global=2"];
+    invoke_cli(&dir, &rerun).expect_code(0);
+    assert_eq!(stored_settings(&dir, "half"), json!(["cuda", "bf16", 1, null]));
 
     let plan_args = ["plan", job.to_str().expect("UTF-8"), "--gpus", "1"];
     let plan = invoke_cli(&dir, &plan_args).expect_code(0);

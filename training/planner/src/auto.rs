@@ -8,7 +8,7 @@ use std::num::NonZeroU32;
 
 use api::JobSpec;
 use api::display::format_bytes;
-use api::job::{DEFAULT_LANES, DeviceKind, PlanningMode, RankCount};
+use api::job::{DeviceKind, PlanningMode, RankCount};
 use api::resources::{Gpu, HostResources};
 
 use crate::device::{ASSUMED_GPU, ClusterTopology, DeviceProfile};
@@ -265,7 +265,7 @@ pub fn choose_lanes(spec: &mut JobSpec) -> Result<(), PlanError> {
     spec.choose_lanes();
     let is_undecided = spec.parallel.plan == PlanningMode::Auto
         && spec.batch.has_automatic_lanes
-        && spec.resources.ranks.max() > DEFAULT_LANES;
+        && spec.resources.ranks.max() > spec.batch.lanes.get();
     if !is_undecided {
         return Ok(());
     }

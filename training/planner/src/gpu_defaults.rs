@@ -2,6 +2,8 @@
 //!
 //! All four affect the result's bits. They are therefore chosen once, at submission, and stored.
 
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::num::NonZeroU32;
 
 use api::display::format_bytes;
@@ -40,6 +42,9 @@ const TYPICAL_GPUS_PER_HOST: u32 = 8;
 const GPUS_WITHOUT_BF16: &str = "Tesla,V100,V100S,T4,T4G,T40,P100,P40,P4,K80,M60,Quadro,TITAN,GTX,\
     GT,RTX 2060,RTX 2070,RTX 2080,T400,T500,T550,T600,T1000,T1200,MX450,MX550";
 
+const MIXED_GPUS_OBSTACLE: &str =
+    "the workers' GPUs differ in kind, and it needs enough of one kind (see queue.gpu_kind)";
+
 /// The hyperparameters that change how much memory a pass takes.
 const SIZE_HYPERPARAMETERS: &str = "layers width heads key_value_heads head_size mlp_width family \
     tied vocabulary sequence_length example_length lora_rank stages blocks stem_stride image_size";
@@ -59,10 +64,13 @@ pub fn choose_gpu_settings(spec: &mut JobSpec, capacity: &JobCapacity) -> Option
         return None;
     }
 
-    let selector = spec.queue.host_selector();
-    let hosts = capacity.hosts.iter().filter(|host| selector.allows(host));
-    let mut gpus: Vec<&Gpu> =
-        hosts.flat_map(|host| &host.gpus).filter(|gpu| selector.allows_gpu(gpu)).collect();
+    let mut gpus = eligible_gpus(spec, capacity);
+    if spec.unset.device && differ_in_kind(&gpus) {
+        return choose_gpu_kind(spec, &gpus, capacity).or_else(|| {
+            let obstacle = find_obstacle(spec, &gpus, capacity);
+            Some(describe_obstacle(obstacle.as_deref().unwrap_or(MIXED_GPUS_OBSTACLE)))
+        });
+    }
 
     // A job that asks for GPUs waits for workers that have them.
     let kind = spec.queue.gpu_kind.clone().unwrap_or_else(|| ASSUMED_GPU.to_owned());
@@ -79,14 +87,12 @@ pub fn choose_gpu_settings(spec: &mut JobSpec, capacity: &JobCapacity) -> Option
     let fits = choose_for(&mut job, &smallest_topology(spec, device), gpu_without_bf16.is_none())?;
 
     if spec.unset.device {
-        let obstacle = find_obstacle(spec, &gpus, capacity.gpu_quota).or_else(|| {
+        let obstacle = find_obstacle(spec, &gpus, capacity).or_else(|| {
             let gpu = describe_gpu(smallest_gpu);
             (!fits).then(|| format!("it would not fit the {gpu} (see `cluster plan`)"))
         });
         if let Some(obstacle) = obstacle {
-            return Some(format!(
-                "the job runs on the CPU, because {obstacle}. Set resources.device to choose"
-            ));
+            return Some(describe_obstacle(&obstacle));
         }
     }
 
@@ -112,6 +118,40 @@ pub fn choose_gpu_settings(spec: &mut JobSpec, capacity: &JobCapacity) -> Option
     Some(note)
 }
 
+/// Puts the job on the best kind of GPU on which it can run, if there is one. Kinds round
+/// differently, so a job fails if its ranks or restarts get several.
+fn choose_gpu_kind(spec: &mut JobSpec, gpus: &[&Gpu], capacity: &JobCapacity) -> Option<String> {
+    if !spec.unset.gpu_kind {
+        return None;
+    }
+
+    let by_kind: BTreeMap<&str, &Gpu> = gpus.iter().map(|gpu| (gpu.kind.as_str(), *gpu)).collect();
+    let mut candidates: Vec<&Gpu> = by_kind.into_values().collect();
+    candidates.sort_by_cached_key(|gpu| {
+        let count = gpus.iter().filter(|other| other.kind == gpu.kind).count();
+        let ranks = count.min(spec.resources.ranks.max() as usize);
+        // Memory comes before speed, which is known for only a few kinds.
+        let profile = DeviceProfile::for_gpu(gpu);
+        Reverse((has_bf16(gpu), ranks, profile.memory.0.div_ceil(1 << 30), profile.flops as u64))
+    });
+
+    for gpu in candidates {
+        let mut job = spec.clone();
+        job.queue.gpu_kind = Some(gpu.kind.clone());
+        // A name can be empty, or select other kinds too, as "H100" selects "H100 NVL".
+        if job.queue.check().is_err() || differ_in_kind(&eligible_gpus(&job, capacity)) {
+            continue;
+        }
+
+        let note = choose_gpu_settings(&mut job, capacity)?;
+        if job.resources.device == DeviceKind::Cuda {
+            *spec = job;
+            return Some(note + ". The workers' GPUs differ in kind, and a job must stay on one");
+        }
+    }
+    None
+}
+
 /// Like [`choose_gpu_settings`], for GPUs of `devices.toml`, which `gpu_name` names in the note.
 pub fn choose_gpu_settings_for(
     spec: &mut JobSpec,
@@ -122,7 +162,14 @@ pub fn choose_gpu_settings_for(
         return None;
     }
 
-    choose_for(spec, cluster, true)?;
+    let mut replanned = spec.clone();
+    if !choose_for(spec, cluster, true)? {
+        // Another plan will be recommended instead of the job's own, so the batch must suit that.
+        replanned.parallel.plan = PlanningMode::Auto;
+        if choose_for(&mut replanned, cluster, true)? {
+            spec.batch = replanned.batch;
+        }
+    }
     Some(describe_choices(spec, gpu_name))
 }
 
@@ -145,13 +192,19 @@ pub fn allow_varied_keys(spec: &mut JobSpec, varied: &[&str]) -> Option<String> 
     let returns_to_cpu = varies_hardware && spec.unset.device;
     if returns_to_cpu {
         spec.resources.device = DeviceKind::Cpu;
+        if spec.unset.gpu_kind {
+            spec.queue.gpu_kind = None;
+        }
     }
     if spec.unset.precision && (returns_to_cpu || varies("resources.device")) {
         spec.resources.precision = Precision::default();
     }
 
     if varies_hardware || varies_size || varies("batch.") || varies("parallel.") {
-        let chosen_microbatch = spec.batch.microbatch.take_if(|_| spec.unset.microbatch);
+        let limit = spec.batch.microbatch_size();
+        if spec.unset.microbatch {
+            spec.batch.microbatch = None;
+        }
         if spec.unset.lanes {
             spec.batch.lanes = at_least_one(DEFAULT_LANES);
             spec.batch.has_automatic_lanes = true;
@@ -159,10 +212,9 @@ pub fn allow_varied_keys(spec: &mut JobSpec, varied: &[&str]) -> Option<String> 
         }
 
         // Keep a microbatch that was made small to fit, as long as it still divides a lane.
-        if let Some(limit) = chosen_microbatch.filter(|_| !varies_hardware && !varies("batch.")) {
+        if spec.unset.microbatch && !varies_hardware && !varies("batch.") {
             let sizes = divisors(spec.batch.global.get() / spec.batch.lanes);
-            spec.batch.microbatch =
-                sizes.into_iter().rfind(|size| *size <= limit.get()).map(at_least_one);
+            set_microbatch(spec, sizes.into_iter().rfind(|size| *size <= limit).unwrap_or(1));
         }
     }
 
@@ -207,9 +259,15 @@ fn choose_for(job: &mut JobSpec, cluster: &ClusterTopology, has_bf16: bool) -> O
     // Among equal costs, this takes the first candidate, which is the largest.
     let best_size = costs.min_by(|(_, a), (_, b)| a.total_cmp(b)).map(|(size, _)| size);
     if job.unset.microbatch {
-        job.batch.microbatch = Some(at_least_one(best_size.unwrap_or(1)));
+        set_microbatch(job, best_size.unwrap_or(1));
     }
     Some(best_size.is_some())
+}
+
+/// Stores no size for a whole lane, which is the default, so that a rerun can change the batch.
+fn set_microbatch(job: &mut JobSpec, size: u32) {
+    let is_whole_lane = size == job.batch.global.get() / job.batch.lanes;
+    job.batch.microbatch = (!is_whole_lane).then_some(at_least_one(size));
 }
 
 /// The amount of work in one sample.
@@ -357,19 +415,38 @@ fn smallest_topology(spec: &JobSpec, device: DeviceProfile) -> ClusterTopology {
     }
 }
 
+/// Returns the GPUs that the job's `[queue]` allows.
+fn eligible_gpus<'a>(spec: &JobSpec, capacity: &'a JobCapacity) -> Vec<&'a Gpu> {
+    let selector = spec.queue.host_selector();
+    let hosts = capacity.hosts.iter().filter(|host| selector.allows(host));
+    hosts.flat_map(|host| &host.gpus).filter(|gpu| selector.allows_gpu(gpu)).collect()
+}
+
+fn differ_in_kind(gpus: &[&Gpu]) -> bool {
+    gpus.iter().any(|gpu| gpu.kind != gpus[0].kind)
+}
+
 /// Returns why the job would wait forever or fail on these GPUs.
-fn find_obstacle(spec: &JobSpec, gpus: &[&Gpu], quota: Option<u32>) -> Option<String> {
+fn find_obstacle(spec: &JobSpec, gpus: &[&Gpu], capacity: &JobCapacity) -> Option<String> {
     let ranks = spec.resources.ranks.min();
     let need = format!("it needs {}", format_count(ranks, "GPU"));
 
     if gpus.len() < ranks as usize {
         return Some(format!("{need}, but the workers offer {}", gpus.len()));
     }
-    if let Some(quota) = quota.filter(|quota| *quota < ranks) {
+    if let Some(quota) = capacity.gpu_quota.filter(|quota| *quota < ranks) {
         return Some(format!("{need}, but the project's quota is {quota}"));
     }
     if let Some(limit) = spec.resources.memory.filter(|limit| *limit < MIN_HOST_MEMORY) {
         return Some(format!("NVIDIA's libraries may exceed resources.memory = {limit}"));
+    }
+
+    let selector = spec.queue.host_selector();
+    let mut hosts = capacity.hosts.iter().filter(|it| selector.allows(it) && !it.gpus.is_empty());
+    if spec.resources.ranks.max() > 1 && hosts.any(|host| !host.allows_nccl()) {
+        let obstacle = "several GPUs need NCCL, which cannot encrypt, and not every worker with \
+                        GPUs reports worker.plaintext_data = true";
+        return Some(obstacle.to_owned());
     }
 
     let gpu = gpus.iter().find(|gpu| !has_bf16(gpu))?;
@@ -391,6 +468,10 @@ fn describe_gpu(gpu: &Gpu) -> String {
         0 => kind.to_owned(),
         bytes => format!("{kind} ({})", format_bytes(bytes)),
     }
+}
+
+fn describe_obstacle(obstacle: &str) -> String {
+    format!("the job runs on the CPU, because {obstacle}. Set resources.device to choose")
 }
 
 fn describe_choices(spec: &JobSpec, hardware: &str) -> String {

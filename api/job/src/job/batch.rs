@@ -79,7 +79,7 @@ impl BatchConfig {
     pub fn chosen_lanes_note(&self) -> Option<String> {
         let Self { global, lanes, .. } = self;
         let microbatch = self.microbatch_size();
-        let problem = match lanes.get() > DEFAULT_LANES {
+        let problem = match self.splits_into(DEFAULT_LANES) {
             true => "are too few for these ranks",
             false => "do not split this batch evenly",
         };
@@ -116,10 +116,14 @@ impl JobSpec {
         let data_ranks = match self.parallel.plan {
             PlanningMode::Manual => ranks / self.parallel.model_parallel_size(),
             // The planner decides, because it may use the extra ranks to shard the model.
-            PlanningMode::Auto if self.batch.splits_into(DEFAULT_LANES) => return,
+            PlanningMode::Auto
+                if self.batch.splits_into(DEFAULT_LANES) || ranks <= DEFAULT_LANES =>
+            {
+                return;
+            }
             PlanningMode::Auto => ranks,
         };
-        if data_ranks > DEFAULT_LANES {
+        if data_ranks > self.batch.lanes.get() {
             self.batch.maximize_automatic_lanes();
         }
     }
@@ -146,6 +150,11 @@ mod tests {
             ("resources.ranks=16 parallel.plan=auto", 8),
             ("batch.global=4", 4),
             ("batch.global=20", 5),
+            ("batch.global=20 resources.ranks=5", 5),
+            ("batch.global=20 resources.ranks=8 parallel.tensor=2", 5),
+            ("batch.global=20 resources.ranks=8 parallel.plan=auto", 5),
+            ("batch.global=20 resources.ranks=6", 20),
+            ("batch.global=20 resources.ranks=8", 20),
             ("batch.microbatch=32", 2),
             ("resources.ranks=9", 64),
             ("resources.ranks={min=1,max=16}", 64),

@@ -1,6 +1,6 @@
 //! The settings that a new job leaves to Cohort, which chooses them for the cluster's hardware.
 
-use super::JobSpec;
+use super::{DeviceKind, JobSpec};
 
 /// Which of the settings that affect a job's result its job file omits. This is not stored: a
 /// stored job has the chosen values, and an omitted value there means the CPU's default.
@@ -14,6 +14,8 @@ pub struct UnsetSettings {
     pub lanes: bool,
     /// `batch.microbatch`.
     pub microbatch: bool,
+    /// `queue.gpu_kind`, which Cohort chooses only together with the device.
+    pub gpu_kind: bool,
 }
 
 /// Ignores who chose the settings, so that a job equals its stored copy.
@@ -25,7 +27,8 @@ impl PartialEq for UnsetSettings {
 
 impl UnsetSettings {
     /// Cohort chooses every setting.
-    pub const ALL: Self = Self { device: true, precision: true, lanes: true, microbatch: true };
+    pub const ALL: Self =
+        Self { device: true, precision: true, lanes: true, microbatch: true, gpu_kind: true };
 
     pub(super) fn from_job_file(file: &toml::Table) -> Self {
         let is_unset = |section, key| file.get(section).and_then(|it| it.get(key)).is_none();
@@ -34,6 +37,7 @@ impl UnsetSettings {
             precision: is_unset("resources", "precision"),
             lanes: is_unset("batch", "lanes"),
             microbatch: is_unset("batch", "microbatch"),
+            gpu_kind: is_unset("resources", "device") && is_unset("queue", "gpu_kind"),
         }
     }
 }
@@ -43,16 +47,21 @@ impl JobSpec {
     /// whatever the hardware and the ranks are now. Returns the settings that changed.
     pub fn restore_unset_settings(&mut self, old_job: &Self) -> Vec<String> {
         let settings_before = self.unset_values();
-        let Self { unset, resources, batch, .. } = self;
+        let Self { unset, resources, batch, queue, .. } = self;
 
         if unset.device {
             resources.device = old_job.resources.device;
+        }
+        if unset.gpu_kind {
+            let is_on_gpu = resources.device == DeviceKind::Cuda;
+            queue.gpu_kind = old_job.queue.gpu_kind.clone().filter(|_| is_on_gpu);
         }
         if unset.precision && resources.device == old_job.resources.device {
             resources.precision = old_job.resources.precision;
         }
 
-        let has_same_microbatch = unset.microbatch || batch.microbatch == old_job.batch.microbatch;
+        let has_same_microbatch =
+            unset.microbatch || batch.microbatch_size() == old_job.batch.microbatch_size();
         let has_same_lanes = unset.lanes || batch.lanes == old_job.batch.lanes;
         if batch.global == old_job.batch.global && has_same_lanes && has_same_microbatch {
             batch.lanes = old_job.batch.lanes;
@@ -67,12 +76,14 @@ impl JobSpec {
 
     /// Formats the current values of the unset settings as lines of a job file.
     pub fn unset_values(&self) -> Vec<String> {
-        let Self { unset, resources, batch, .. } = self;
+        let Self { unset, resources, batch, queue, .. } = self;
+        let gpu_kind = queue.gpu_kind.as_deref().unwrap_or_default();
         let settings = [
             (unset.device, format!("resources.device = \"{}\"", resources.device)),
             (unset.precision, format!("resources.precision = \"{}\"", resources.precision)),
             (unset.lanes, format!("batch.lanes = {}", batch.lanes)),
             (unset.microbatch, format!("batch.microbatch = {}", batch.microbatch_size())),
+            (unset.gpu_kind && !gpu_kind.is_empty(), format!("queue.gpu_kind = \"{gpu_kind}\"")),
         ];
         settings.into_iter().filter(|(is_unset, _)| *is_unset).map(|(_, line)| line).collect()
     }
@@ -81,7 +92,7 @@ impl JobSpec {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::job::{DeviceKind, Precision};
+    use crate::job::Precision;
 
     const ON_GPU: &str =
         "resources.device=cuda resources.precision=bf16 batch.lanes=2 batch.microbatch=16";
@@ -115,5 +126,18 @@ mod tests {
 
         let mut job = parse("resources.device=cpu batch.microbatch=4");
         assert!(job.restore_unset_settings(&parse(ON_GPU)).is_empty());
+    }
+
+    #[test]
+    fn a_continued_job_keeps_its_kind_of_gpu() {
+        let mut job = parse("");
+        job.queue.gpu_kind = Some("H100".into());
+
+        let on_a100 = parse(&format!("{ON_GPU} queue.gpu_kind=A100"));
+        job.restore_unset_settings(&on_a100);
+        assert_eq!(job, on_a100);
+
+        job.restore_unset_settings(&parse(""));
+        assert_eq!(job.queue.gpu_kind, None);
     }
 }

@@ -95,12 +95,11 @@ impl Leader {
             let unstarted_count = reserved_slots.get(name).map_or(0, |count| *count);
             let regular_tasks =
                 worker.tasks.keys().filter(|id| !self.uses_endpoint_slot_on(worker, &id.workload));
-            self.workers.build_view(
-                name,
-                worker,
-                unstarted_count + regular_tasks.count() as u32,
-                now,
-            )
+            let used_slots = unstarted_count + regular_tasks.count() as u32;
+            WorkerView {
+                restriction: self.project_restriction(worker).cloned(),
+                ..self.workers.build_view(name, worker, used_slots, now)
+            }
         };
         self.workers.iter().map(build_view).collect()
     }

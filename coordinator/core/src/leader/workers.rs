@@ -302,6 +302,8 @@ impl WorkerRegistry {
             price: worker.price,
             // Whether the worker has an identity is known only to the code that serves its session.
             has_identity: false,
+            // This depends on the cluster's roles, so `Leader::workers` sets it.
+            restriction: None,
             tasks: worker.tasks.keys().map(ToString::to_string).collect(),
         }
     }

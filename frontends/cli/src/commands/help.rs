@@ -36,7 +36,7 @@ const GROUPS: &[CommandGroup] = &[
             ("submit digits/job.toml --follow", "Train a model from a job file"),
             ("run -- python3 train.py", "Run your own program"),
         ],
-        other_commands: "algorithms build plan tune resume rerun checkpoints checkpoint",
+        other_commands: "algorithms build plan tune resume rerun profile checkpoints checkpoint",
         example: "resume digits",
     },
     CommandGroup {
@@ -46,7 +46,7 @@ const GROUPS: &[CommandGroup] = &[
             ("logs digits", "Print the output of a job"),
             ("metrics digits", "Show the metrics of a job"),
         ],
-        other_commands: "job follow flight profile queue runs experiments compare lineage download",
+        other_commands: "job follow flight queue runs experiments compare lineage download",
         example: "compare first-run second-run",
     },
     CommandGroup {

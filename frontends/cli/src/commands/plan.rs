@@ -52,11 +52,14 @@ pub async fn show(global: &GlobalArgs, args: &Args) -> Result<()> {
         Err(_) => String::new(),
     };
 
+    let names_microbatch = gpu_note.is_some() || spec.batch.microbatch.is_some();
     if let Some(note) = gpu_note.or(spec.batch.chosen_lanes_note()) {
         eprintln!("note: {note}");
         if recommended.is_ok() {
             job_toml += &format!("\n[batch]\nlanes = {}\n", workload.lanes);
-            job_toml.extend(spec.batch.microbatch.map(|size| format!("microbatch = {size}\n")));
+            if names_microbatch {
+                job_toml += &format!("microbatch = {}\n", spec.batch.microbatch_size());
+            }
         }
     }
 

@@ -401,13 +401,15 @@ impl JobForm {
         let context = form
             .get("project")
             .map_or_else(|| self.context.clone(), |it| self.context.in_project(it));
-        let (mut spec, warnings) = self.build_spec(&context, form).await?;
-        if !warnings.is_empty() && form.get(WARNED_FIELD).is_none() {
-            return Ok(Err(warnings));
-        }
+        let (mut spec, mut warnings) = self.build_spec(&context, form).await?;
+        let is_warned = form.get(WARNED_FIELD).is_some();
 
         let client = context.idempotent_client(form, "start");
         let Some(search) = &self.search else {
+            if !warnings.is_empty() && !is_warned {
+                return Ok(Err(warnings));
+            }
+
             let spec =
                 if let WorkloadSpec::Job(job) = spec { library::to_workload(job)? } else { spec };
             return Ok(Ok(record_path(spec.kind(), client.submit(&spec).await?.id.as_str())));
@@ -430,8 +432,12 @@ impl JobForm {
             }
         };
 
-        let apply =
+        let (apply, note) =
             search.build_request(form, super::required_name(form, "name")?, &job, workload)?;
+        warnings.extend(note);
+        if !warnings.is_empty() && !is_warned {
+            return Ok(Err(warnings));
+        }
         Ok(Ok(record_path(Tuning::NAME, &client.apply_request::<Tuning>(apply).await?.id)))
     }
 }

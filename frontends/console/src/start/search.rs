@@ -134,14 +134,14 @@ impl SearchInputs {
     }
 
     /// Builds the request that creates the search. `workload` is the spec that the cluster runs for
-    /// `job`.
+    /// `job`. Also returns a note if the ranges change what was chosen for the job.
     pub(super) fn build_request(
         &self,
         form: &FormFields,
         name: Name,
         job: &JobSpec,
         workload: WorkloadSpec,
-    ) -> Result<ApplyRequest> {
+    ) -> Result<(ApplyRequest, Option<String>)> {
         let mut space = SearchSpace::default();
         for name in form.get_all(SEARCHED_FIELD) {
             let range = form.get(&format!("{RANGE_PREFIX}{name}")).unwrap_or_default().parse();
@@ -176,12 +176,13 @@ impl SearchInputs {
         };
 
         // 0 is the index of the only trial definition.
-        requests::search::set_trial_template(&mut spec, 0, job, workload)?;
+        let note = requests::search::set_trial_template(&mut spec, 0, job, workload)?;
         tuning::validate_spec(&spec).map_err(PageError::invalid)?;
-        Ok(ApplyRequest {
+        let request = ApplyRequest {
             expected: Precondition::Absent,
             ..requests::search::apply_request(name, &spec)
-        })
+        };
+        Ok((request, note))
     }
 }
 
@@ -218,6 +219,28 @@ mod tests {
     use api::space::ParameterRange;
 
     use super::*;
+
+    #[test]
+    fn a_search_reports_the_gpu_settings_that_it_changes() {
+        let text = "name = 'a'\nalgorithm = 'transformer'\nresources.device = 'cuda'\n\
+                    stop.max_steps = 1\nchannels.train.uri = 'file://x'\n\
+                    channels.validation.uri = 'file://y'";
+        let mut job = JobSpec::parse(text, "job.toml", "/".as_ref(), &[]).expect("valid");
+        requests::job::resolve(&mut job, None).expect("valid");
+        let capacity = api::resources::JobCapacity::default();
+        requests::job::plan_and_validate(&mut job, &capacity).expect("valid");
+
+        let schema = requests::library::schema_for_job(&job).expect("known");
+        let inputs = SearchInputs::new(&schema, &BTreeMap::new(), &BTreeMap::new());
+        let form = FormFields(vec![
+            (SEARCHED_FIELD.to_owned(), "layers".to_owned()),
+            (format!("{RANGE_PREFIX}layers"), "int:1..4".to_owned()),
+        ]);
+
+        let result = inputs.build_request(&form, job.name.clone(), &job, job.clone().into());
+        let note = result.expect("valid").1.expect("a note");
+        assert!(note.starts_with("chose batch.lanes = 8"), "{note}");
+    }
 
     #[test]
     fn suggested_ranges_are_within_schema_limits() {

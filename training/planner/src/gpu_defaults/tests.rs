@@ -76,7 +76,7 @@ fn the_microbatch_fits_the_smallest_eligible_gpu() {
     let mut capacity = h200s(1);
     capacity.hosts.extend(cluster(1, "NVIDIA A2", 8).hosts);
 
-    let mut spec = job(GPT_2, "");
+    let mut spec = job(GPT_2, "resources.device=cuda");
     let note = choose_gpu_settings(&mut spec, &capacity).expect("a note");
     assert!(spec.batch.microbatch_size() < 16 && note.contains("NVIDIA A2"), "{note}");
     assert_eq!(spec.resources.device, DeviceKind::Cuda);
@@ -149,18 +149,106 @@ fn explicit_settings_win() {
 
 #[test]
 fn the_choices_suit_the_keys_that_a_search_varies() {
-    for (key, expected, fixes_microbatch) in [
-        ("learning_rate", "cuda bf16 2x32", true),
-        ("hyperparameters.width", "cuda bf16 8x8", true),
-        ("batch.global", "cuda bf16 8x8", false),
-        ("resources.ranks", "cpu f32 8x8", false),
+    for (key, expected) in [
+        ("learning_rate", "cuda bf16 2x32"),
+        ("hyperparameters.width", "cuda bf16 8x8"),
+        ("batch.global", "cuda bf16 8x8"),
+        ("resources.ranks", "cpu f32 8x8"),
     ] {
         let mut spec = job(GPT_2, "");
         choose_gpu_settings(&mut spec, &h200s(1));
         let note = allow_varied_keys(&mut spec, &[key]);
 
         assert_eq!(summary(&spec), expected, "{key}");
-        assert_eq!(spec.batch.microbatch.is_some(), fixes_microbatch, "{key}");
+        assert_eq!(spec.batch.microbatch, None, "{key}");
         assert_eq!(note.is_some(), key != "learning_rate", "{key}");
     }
+}
+
+#[test]
+fn only_a_microbatch_below_a_whole_lane_is_stored() {
+    for (overrides, expected) in [("", None), ("batch.global=512", NonZeroU32::new(32))] {
+        let mut spec = job(GPT_2, overrides);
+        choose_gpu_settings(&mut spec, &h200s(1));
+        assert_eq!(spec.batch.microbatch, expected, "{overrides}");
+
+        allow_varied_keys(&mut spec, &["hyperparameters.width"]);
+        assert_eq!(spec.batch.microbatch, expected, "{overrides}");
+    }
+}
+
+#[test]
+fn several_ranks_stay_on_the_cpu_if_their_traffic_must_be_encrypted() {
+    for (address, plaintext_data, ranks, uses_gpus) in [
+        ("10.0.0.1", false, "2", false),
+        ("10.0.0.1", false, "{min=1,max=2}", false),
+        ("10.0.0.1", false, "1", true),
+        ("10.0.0.1", true, "2", true),
+        ("127.0.0.1", false, "2", true),
+    ] {
+        let mut capacity = h200s(2);
+        capacity.hosts[0].address = Some(address.parse().expect("an address"));
+        capacity.hosts[0].plaintext_data = plaintext_data;
+
+        let (settings, note) = choose(job(GPT_2, &format!("resources.ranks={ranks}")), &capacity);
+        assert_eq!(settings.starts_with("cuda"), uses_gpus, "{address}, {ranks}: {note}");
+        assert_eq!(note.contains("worker.plaintext_data"), !uses_gpus, "{note}");
+    }
+}
+
+/// Returns a cluster with one host for each of `kinds`, which has one such GPU.
+fn mixed_cluster(kinds: &str) -> JobCapacity {
+    let hosts = kinds.split(',').flat_map(|kind| cluster(1, kind, 80).hosts).collect();
+    JobCapacity { hosts, gpu_quota: None }
+}
+
+#[test]
+fn a_job_gets_one_kind_of_gpu_or_none() {
+    for (kinds, overrides, expected) in [
+        ("A100,H100", "", Some("H100")),
+        ("A100,A100,H100", "resources.ranks=2", Some("A100")),
+        ("V100,A100", "", Some("A100")),
+        (",V100", "", Some("V100")),
+        ("H100,H100 NVL", "", Some("H100 NVL")),
+        ("A100,H100", "resources.ranks=2", None),
+        ("H100 PCIe,H100 NVL", "queue.gpu_kind=H100", None),
+    ] {
+        let original = job(GPT_2, overrides);
+        let mut spec = original.clone();
+        let note = choose_gpu_settings(&mut spec, &mixed_cluster(kinds)).expect("a note");
+        assert!(note.contains("differ in kind"), "{kinds}: {note}");
+
+        let Some(kind) = expected else {
+            assert_eq!(spec, original, "{kinds}");
+            continue;
+        };
+        assert!(summary(&spec).starts_with("cuda"), "{kinds}");
+        assert_eq!(spec.queue.gpu_kind.as_deref(), Some(kind), "{kinds}");
+        assert!(note.contains(&format!("queue.gpu_kind = \"{kind}\"")), "{note}");
+
+        // Back on the CPU, the job may use every worker again.
+        allow_varied_keys(&mut spec, &["resources.ranks"]);
+        assert_eq!(spec.queue.gpu_kind, None, "{kinds}");
+    }
+}
+
+#[test]
+fn the_batch_suits_the_recommended_plan_if_the_jobs_own_does_not_fit() {
+    let h100 = DeviceProfile::from_name("h100").expect("known");
+    let device = DeviceProfile { memory: ByteSize(12 << 30), ..h100 };
+    let topology = ClusterTopology { hosts: 1, ranks_per_host: 8, device };
+
+    let [manual, automatic] = ["manual", "auto"].map(|plan| {
+        let overrides = format!(
+            "resources.ranks=8 batch.global=512 hyperparameters.sequence_length=128 \
+             parallel.plan={plan}"
+        );
+        let mut spec = job(LLAMA_1B, &overrides);
+        choose_gpu_settings_for(&mut spec, &topology, "h100").expect("a note");
+        spec
+    });
+
+    assert!(manual.batch.microbatch_size() > 1);
+    assert_eq!(manual.batch, automatic.batch);
+    assert_eq!(manual.parallel.plan, PlanningMode::Manual);
 }

@@ -124,6 +124,14 @@ pub(super) async fn build_action(
             set_number(&mut keys, path, &probe_value);
             if let Ok((mut probed, _)) = build_child(global, kind, keys).await {
                 allow_varied_keys(&mut probed);
+                // A microbatch of a whole lane is not among the choices that are kept above.
+                if let ChildSpec::Workload(WorkloadSpec::Job(probed_job)) = &mut probed
+                    && let ChildSpec::Workload(WorkloadSpec::Job(job)) = &child
+                    && probed_job.unset.microbatch
+                    && job.batch.microbatch.is_none()
+                {
+                    probed_job.batch.microbatch = None;
+                }
                 let probed = without_reports(&probed);
                 is_placed = baseline != probed
                     && place_expression(
