@@ -20,7 +20,8 @@ LLAMA_1B = replace(LLAMA_8B, layers=16, width=2048, mlp_width=8192, tied=True)
 SMALL_LLAMA = replace(
     LLAMA_8B, layers=4, width=256, heads=4, key_value_heads=2, mlp_width=768, vocabulary=256
 )
-TINY_VOCABULARY = 320
+# Odd, like GPT-2's, and just below PyTorch's padded size, whose extra tokens add to its loss.
+TINY_VOCABULARY = 383
 
 
 @dataclass(frozen=True)

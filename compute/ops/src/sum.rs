@@ -55,15 +55,6 @@ pub fn add_linear(
     let Some(gpu) = op_input(x.clone()).gpu() else {
         return add(residual, linear(x, weight, bias, Activation::None, stack));
     };
-    if gpu::tune("RESIDUAL", 1) == 0 {
-        return add_branch(
-            residual,
-            linear(x, weight, None, Activation::None, stack),
-            bias,
-            None,
-            stack,
-        );
-    }
 
     let shape @ [rows, outputs] = residual.dims();
     let terms = Epilogue {

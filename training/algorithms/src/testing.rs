@@ -205,13 +205,17 @@ pub(crate) fn check_on_gpu(model: &Model, values: &[f32], batch: &Microbatch) {
 
     let (loss, expected) = compute_gradients(model, values, batch);
     assert!((sums[0] - loss).abs() < 1e-5 * loss, "the loss is {}, not {loss}", sums[0]);
+    // A gradient whose terms cancel is only the rounding error of the larger values around it.
+    let rounding_error = 4.0 * f32::EPSILON * expected.iter().fold(0f32, |max, x| max.max(x.abs()));
     for ParamEntry { spec, range, .. } in &ParamTable::from_model(model).entries {
         let actual = &actual[range.clone()];
         let expected = &expected[range.clone()];
         let max_magnitude =
             expected.iter().fold(1e-2f32, |max_magnitude, x| max_magnitude.max(x.abs()));
-        let is_close =
-            actual.iter().zip(expected).all(|(a, b)| (a - b).abs() < 1e-4 * max_magnitude);
+        let is_close = actual
+            .iter()
+            .zip(expected)
+            .all(|(a, b)| (a - b).abs() < 1e-4 * max_magnitude + rounding_error);
         assert!(is_close, "{}: {actual:?}, not {expected:?}", spec.name);
     }
 }

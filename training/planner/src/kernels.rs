@@ -15,9 +15,9 @@ use super::formulas::{
 
 /// How often a layer's small kernels read or write each of a token's `width` features in the
 /// residual stream, which is always f32.
-const RESIDUAL_ACCESSES: f64 = 14.0;
+const RESIDUAL_ACCESSES: f64 = 8.0;
 /// The same inside the layer's two branches, at the job's precision.
-const BRANCH_ACCESSES: f64 = 16.0;
+const BRANCH_ACCESSES: f64 = 11.0;
 /// The same for each of a token's `mlp_width` features.
 const GELU_ACCESSES: f64 = 5.0;
 const SWIGLU_ACCESSES: f64 = 8.0;

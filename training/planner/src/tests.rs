@@ -436,10 +436,10 @@ fn auto_plan_keeps_its_tensor_size_on_other_gpus() {
     assert!(note.contains("With tensor = 1 it would be about"), "{note}");
 
     let (zero, note) = plan_on(&[gpu_host(8, "NVIDIA H100", 80)]);
-    assert!(zero > 0 && !note.contains("faster"), "{note}");
+    assert!(zero > 0 && !note.contains("With tensor"), "{note}");
 
     let (zero, note) = plan_on(&[gpu_host(8, "NVIDIA H200", 139)]);
-    assert!(zero == 0 && !note.contains("faster"), "{note}");
+    assert!(zero == 0 && !note.contains("With tensor"), "{note}");
 }
 
 #[test]

@@ -303,8 +303,8 @@ fn configure_device(device: Device, precision: Precision) -> Result<(), cuda::Er
     Ok(())
 }
 
-/// Loads and verifies a GPU's kernels while `open` reads the data. They cannot wait until their
-/// first use, because loading synchronizes the whole device and could deadlock with an exchange.
+/// Loads and verifies a GPU's kernels while `open` reads the data. They should not wait until
+/// their first use, because loading synchronizes the whole device, and so stalls behind exchanges.
 fn load_kernels_during(
     device: Device,
     open: impl FnOnce() -> Result<TrainingTask, TrainError>,

@@ -307,34 +307,12 @@ impl Graph {
     pub(super) fn compile(mut self, gpu: Gpu) -> Result<Plan, Error> {
         let cudnn = self.cudnn;
         let mut handle = null_mut();
-        // TEMP
-        let deviceless = std::env::var("CUDNN_DEVICELESS").ok().map(|path| {
-            let mut json = std::fs::read(path).expect("x");
-            let d = Descriptor::empty(cudnn, CUDNN_BACKEND_DEVICEPROP_DESCRIPTOR).expect("x");
-            // SAFETY: temp
-            unsafe {
-                assert_eq!(
-                    0,
-                    (cudnn.functions.cudnnBackendSetAttribute)(
-                        d.raw.0,
-                        CUDNN_ATTR_DEVICEPROP_JSON_REPRESENTATION,
-                        CUDNN_TYPE_CHAR,
-                        json.len() as i64,
-                        json.as_mut_ptr().cast()
-                    )
-                );
-                assert_eq!(0, (cudnn.functions.cudnnBackendFinalize)(d.raw.0));
-            }
-            d
-        });
-        if deviceless.is_none() {
-            gpu.enter()?;
-            // SAFETY: the first call writes one handle, which is never destroyed.
-            unsafe {
-                cudnn.check("cudnnCreate", (cudnn.functions.cudnnCreate)(&mut handle))?;
-                let stream = gpu.compute_stream().as_raw().cast();
-                cudnn.check("cudnnSetStream", (cudnn.functions.cudnnSetStream)(handle, stream))?;
-            }
+        gpu.enter()?;
+        // SAFETY: the first call writes one handle, which is never destroyed.
+        unsafe {
+            cudnn.check("cudnnCreate", (cudnn.functions.cudnnCreate)(&mut handle))?;
+            let stream = gpu.compute_stream().as_raw().cast();
+            cudnn.check("cudnnSetStream", (cudnn.functions.cudnnSetStream)(handle, stream))?;
         }
         let handle_value = || Value::one(CUDNN_TYPE_HANDLE, handle.expose_provenance() as u64);
 
@@ -345,21 +323,13 @@ impl Graph {
             [
                 (CUDNN_ATTR_OPERATIONGRAPH_OPS, operations),
                 (CUDNN_ATTR_OPERATIONGRAPH_HANDLE, handle_value()),
-            ]
-            .into_iter()
-            .take(2 - usize::from(deviceless.is_some())),
+            ],
         );
         let mode = dnn::cudnnBackendHeurMode_t::CUDNN_HEUR_MODE_A;
         let query = [
             (CUDNN_ATTR_ENGINEHEUR_OPERATION_GRAPH, Value::descriptor(graph)),
             (CUDNN_ATTR_ENGINEHEUR_MODE, Value::one(CUDNN_TYPE_HEUR_MODE, mode as u64)),
-        ]
-        .into_iter()
-        .chain(
-            deviceless
-                .as_ref()
-                .map(|d| (CUDNN_ATTR_ENGINEHEUR_DEVICEPROP, Value::descriptor(d.raw))),
-        );
+        ];
         let heuristic = Descriptor::finalized(cudnn, CUDNN_BACKEND_ENGINEHEUR_DESCRIPTOR, query)?;
 
         let mut failure =
@@ -372,10 +342,7 @@ impl Graph {
                 continue;
             }
             let attributes = [
-                match &deviceless {
-                    Some(d) => (CUDNN_ATTR_EXECUTION_PLAN_DEVICEPROP, Value::descriptor(d.raw)),
-                    None => (CUDNN_ATTR_EXECUTION_PLAN_HANDLE, handle_value()),
-                },
+                (CUDNN_ATTR_EXECUTION_PLAN_HANDLE, handle_value()),
                 (CUDNN_ATTR_EXECUTION_PLAN_ENGINE_CONFIG, Value::descriptor(config.raw)),
             ];
             match Descriptor::finalized(cudnn, CUDNN_BACKEND_EXECUTION_PLAN_DESCRIPTOR, attributes)
@@ -385,9 +352,6 @@ impl Graph {
                     let name = CUDNN_ATTR_EXECUTION_PLAN_WORKSPACE_SIZE;
                     // SAFETY: the size is a 64-bit integer.
                     unsafe { plan.get(name, CUDNN_TYPE_INT64, &mut workspace_bytes) }?;
-                    if std::env::var("CUDNN_SAY").is_ok() {
-                        eprintln!("plan with workspace {} MiB", workspace_bytes[0] >> 20);
-                    } // TEMP
                     self.descriptors.extend([heuristic, config]);
                     let handle = Mutex::new(RawHandle(handle));
                     return Ok(Plan {

@@ -116,8 +116,7 @@ impl RowLosses {
     fn launch_rows(&self, logits: &GpuValues, name: &str, arguments: &[&dyn Argument]) {
         let rows = self.targets.len();
         let kernels = logits.kernels(&SOURCE, &[logits.len() / rows]);
-        let threads = kernels
-            .threads(self.classes.div_ceil(super::tune("LOSS_PACKS", PACKS_PER_THREAD)), 1024);
+        let threads = kernels.threads(self.classes.div_ceil(PACKS_PER_THREAD), 1024);
         kernels.launch(name, Grid::new(rows, threads), arguments);
     }
 }

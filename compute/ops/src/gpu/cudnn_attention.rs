@@ -82,7 +82,6 @@ fn call_shapes(
 /// Returns whether the GPU can run cuDNN's attention at all.
 pub(super) fn is_available(gpu: Gpu) -> bool {
     computes_in_bf16(gpu)
-        && super::tune("CUDNN", 1) == 1
         && gpu.properties().architecture == HOPPER
         && gpu.libraries().cudnn_info().is_ok()
 }
@@ -109,12 +108,8 @@ pub(super) fn is_verified(gpu: Gpu, is_packed: bool) -> bool {
 impl CudnnAttention {
     /// Returns the calls for a microbatch, if cuDNN is verified and supports its shape.
     pub(super) fn new(gpu: Gpu, sequences: &Sequences, heads: HeadLayout) -> Option<Self> {
-        let shapes = call_shapes(
-            sequences,
-            heads,
-            super::tune("WORKSPACE", MAX_WORKSPACE_BYTES >> 20) << 20,
-        )
-        .filter(|[forward, _]| is_verified(gpu, forward.is_packed))?;
+        let shapes = call_shapes(sequences, heads, MAX_WORKSPACE_BYTES)
+            .filter(|[forward, _]| is_verified(gpu, forward.is_packed))?;
         match Self::compile(gpu, shapes) {
             Ok(attention) => Some(attention),
             Err(cuda::Error::Unavailable(_)) => None,

@@ -136,7 +136,7 @@ pub(super) fn activation_backward(
     activation_input: Option<ActivationInput>,
     has_bias: bool,
 ) -> (GpuValues, Option<Buffer>) {
-    let strip_rows = if has_bias { super::tune("SUMMED", SUMMED_STRIP_ROWS) } else { STRIP_ROWS };
+    let strip_rows = if has_bias { SUMMED_STRIP_ROWS } else { STRIP_ROWS };
     let bias_partials =
         has_bias.then(|| upstream.gpu().alloc_uninit(rows.div_ceil(strip_rows) * outputs));
     let columns = upstream.len() / rows;

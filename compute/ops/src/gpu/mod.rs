@@ -41,8 +41,3 @@ pub use sources::{cudnn_in_use, load_kernels, sources};
 pub(crate) use values::{
     GpuValues, Kernels, PACK_LEN, PackedSources, TypedSources, computes_in_bf16, packed, typed,
 };
-
-// TEMP
-pub(crate) fn tune(name: &str, default: usize) -> usize {
-    std::env::var(format!("TUNE_{name}")).ok().and_then(|it| it.parse().ok()).unwrap_or(default)
-}

@@ -63,7 +63,7 @@ impl<const N: usize> FusedOp<N> for GpuNorm {
         let out = GpuValues::uninit(gpu, x.len());
         let statistics = save_for_backward.then(|| gpu.alloc_uninit(2 * rows));
         let kernels = out.kernels(&SOURCE, &[width]);
-        let block_rows = super::tune("NORM_ROWS", FORWARD_ROWS);
+        let block_rows = FORWARD_ROWS;
         #[rustfmt::skip]
         kernels.launch("normalise", grid(kernels, [rows, width], block_rows), &[
             &out, &statistics, &x, &weight, &bias, &subtract_mean, &epsilon, &rows, &width, &block_rows,
@@ -91,8 +91,7 @@ impl<const N: usize> FusedOp<N> for GpuNorm {
         // Use as many blocks as the GPU runs at once, because more would write more partial sums.
         let kernels = upstream.kernels(&SOURCE, &[width]);
         let Grid { blocks: [_, blocks_per_row, _], threads } = grid(kernels, [rows, width], 1);
-        let resident_blocks = gpu.properties().multiprocessors as usize
-            * (super::tune("NORM_THREADS", MAX_THREADS) / threads);
+        let resident_blocks = gpu.properties().multiprocessors as usize * (MAX_THREADS / threads);
         let block_rows = (rows * blocks_per_row).div_ceil(resident_blocks).max(MIN_BACKWARD_ROWS);
         let grid = grid(kernels, [rows, width], block_rows);
 
