@@ -64,6 +64,8 @@ fn a_cpu_job_records_its_phases_without_a_restart_and_keeps_its_bits() {
     assert_eq!(summary["ranks"][0]["rank"], 1, "{summary}");
     let no_rank = invoke_cli_line(dir, "profile small --rank 2").expect_code(3);
     assert_output_contains(&no_rank, "its ranks are 0 to 1");
+    let no_folder = invoke_cli_line(dir, "profile small --output missing/a.json").expect_code(2);
+    assert_output_contains(&no_folder, "no such folder");
 
     let status = stop(dir, "small");
     assert_eq!(status["restarts"], 0, "{status}");

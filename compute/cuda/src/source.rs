@@ -1,6 +1,7 @@
 //! Kernel source files, and a parser for their kernels' parameter types.
 
 use std::collections::HashMap;
+use std::io;
 use std::path::Path;
 use std::sync::OnceLock;
 
@@ -17,14 +18,15 @@ const HEADER_END: &str = "#line 1\n";
 static OVERRIDES: OnceLock<HashMap<String, String>> = OnceLock::new();
 
 /// Replaces each embedded `.cu` or `.cuh` file with the file of the same name in `folder`, so that
-/// a developer can try a kernel without a Rust build. Returns the names of the folder's files.
+/// a developer can try a kernel without a Rust build.
 ///
 /// # Errors
-/// If the folder or one of its kernel files cannot be read.
+/// If the folder cannot be read, or has no kernel file, or one that is neither among `embedded` nor
+/// part of the prelude.
 ///
 /// # Panics
 /// If a source has been used before.
-pub fn override_sources(folder: &Path) -> std::io::Result<Vec<String>> {
+pub fn override_sources(folder: &Path, embedded: &[&str]) -> io::Result<()> {
     let mut files = HashMap::new();
     for entry in folder.read_dir()? {
         let entry = entry?;
@@ -34,9 +36,15 @@ pub fn override_sources(folder: &Path) -> std::io::Result<Vec<String>> {
         }
     }
 
-    let names = files.keys().cloned().collect();
+    let is_known = |name| embedded.contains(&name) || PRELUDE_FILES.iter().any(|it| it.0 == name);
+    let unknown = files.keys().map(String::as_str).filter(|name| !is_known(name)).min();
+    if let Some(found) = unknown.or(files.is_empty().then_some("none")) {
+        return Err(io::Error::other(format!(
+            "expected files named as in compute/ops/src/gpu or compute/cuda/src, found {found}"
+        )));
+    }
     assert!(OVERRIDES.set(files).is_ok(), "sources are replaced before their first use");
-    Ok(names)
+    Ok(())
 }
 
 fn find_override(file_name: &str) -> Option<&'static str> {

@@ -1,5 +1,5 @@
 //! `gpu-bench`, a developer's program that checks, times and profiles the GPU kernels and a whole
-//! training step. It needs no cluster and no data. See `docs/reference/gpu-speed.md`.
+//! training step. It needs no cluster and no data. See `docs/reference/gpu.md`.
 
 mod profile;
 mod step;
@@ -61,16 +61,9 @@ fn main() -> ExitCode {
 
 fn run(Arguments { command, kernels, json }: &Arguments) -> Outcome {
     if let Some(folder) = kernels {
-        let failed = |reason| format!("--kernels {}: {reason}", folder.display());
-        let names = cuda::override_sources(folder).map_err(|error| failed(error.to_string()))?;
-        let is_embedded =
-            |name: &String| ops::gpu::sources().iter().any(|it| it.file_name() == name);
-        if !names.iter().any(|name| is_embedded(name) || name.ends_with(".cuh")) {
-            return Err(failed(
-                "expected files named as in compute/ops/src/gpu, found none".into(),
-            )
-            .into());
-        }
+        let embedded = Vec::from_iter(ops::gpu::sources().iter().map(|it| it.file_name()));
+        cuda::override_sources(folder, &embedded)
+            .map_err(|error| format!("--kernels {}: {error}", folder.display()))?;
     }
 
     let gpu = Gpu::open(Libraries::from_environment()?, 0)?;
@@ -157,7 +150,7 @@ fn time_steps(gpu: Gpu, options: &StepOptions, as_json: bool) -> Outcome {
         println!("{report}");
     } else {
         println!(
-            "{options}: {median:.2} ms a step ({fastest:.2} to {slowest:.2}), {memory_gib:.1} GiB; \
+            "{options}: {median:.2} ms a step ({fastest:.2} to {slowest:.2}), {memory_gib:.2} GiB; \
              kernels after {kernel_seconds:.1} s, step 1 after {first_step_seconds:.1} s; \
              loss {first_loss:.4} to {loss:.4}, digest {digest}"
         );

@@ -87,7 +87,7 @@ impl fmt::Display for Profile {
             let rate = tflops.map(|tflops| format!("{tflops:.0} TFLOP/s"));
             let rate =
                 rate.or(share_of_copy.map(|share| format!("{:.0} % of copy", 100.0 * share)));
-            writeln!(f, "{ms:8.2} ms {calls:4} {:>14}  {name}", rate.unwrap_or_default())?;
+            writeln!(f, "{ms:8.2} ms {calls:4} calls {:>14}  {name}", rate.unwrap_or_default())?;
         }
         Ok(())
     }

@@ -44,4 +44,7 @@ fn a_folder_replaces_the_embedded_kernels() {
         let failures = &report(&arguments)["failures"];
         assert_eq!(failures.as_array().is_some_and(Vec::is_empty), is_right, "{failures}");
     }
+
+    std::fs::write(folder.path().join("rotray.cu"), original).expect("written");
+    assert!(String::from_utf8_lossy(&run(&arguments).stderr).contains("found rotray.cu"));
 }

@@ -26,10 +26,10 @@ pub use auto::{choose_lanes, plan_depends_on_hosts, replan_with_tensor, resolve_
 pub use capacity::{CapacityWarning, FreeSpace, GpuHost, ModelFootprint, WarningKind};
 pub use device::{ClusterTopology, DeviceError, DeviceProfile};
 pub use formulas::{ParallelLayout, Workload, total_parameters};
-pub use kernels::KernelCost;
 pub use gpu_defaults::{
     allow_varied_keys, choose_gpu_settings, choose_gpu_settings_for, has_unset_gpu_settings,
 };
+pub use kernels::KernelCost;
 pub use memory::MemoryEstimate;
 pub use model_flops::model_flops_per_token;
 pub use optimizer::UpdateRule;

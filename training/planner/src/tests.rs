@@ -188,8 +188,10 @@ fn attention_estimate_matches_an_h200() {
     }
 }
 
+/// No whole step has been measured with these kernels. The expected times are derived from the
+/// measured rates of matrix products, attention and copies.
 #[test]
-fn step_estimate_matches_an_h200() {
+fn step_estimate_follows_the_rates_of_an_h200() {
     let cluster = ClusterTopology { hosts: 1, ranks_per_host: 1, device: h200() };
     for (sizes, lanes, microbatches_per_lane, microbatch_size, expected_ms) in [
         (GPT_2, 2, 1, 32, 106.0),

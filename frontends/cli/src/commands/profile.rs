@@ -5,7 +5,7 @@ mod chrome_trace;
 mod summary;
 
 use std::collections::BTreeSet;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use api::diagnosis::profile::{
@@ -44,6 +44,13 @@ pub struct ProfileArgs {
 
 /// Runs `cluster profile JOB`.
 pub async fn run(global: &GlobalArgs, args: &ProfileArgs) -> Result<()> {
+    if let Some(path) = &args.output
+        && !std::path::absolute(path).is_ok_and(|path| path.parent().is_some_and(Path::is_dir))
+    {
+        let path = path.display();
+        return Err(CliError::usage(format!("cannot write the trace to {path}: no such folder")));
+    }
+
     let (job, profiles) = record(&connect(global).await?, args, !global.json).await?;
     let first_step = profiles.iter().map(|it| it.first_step.0).min().unwrap_or_default();
     let default_path = || PathBuf::from(format!("{job}-step-{first_step}.trace.json"));
