@@ -105,7 +105,8 @@ KERNEL swiglu_backward(real* __restrict__ to, float* __restrict__ parts, const r
         const real* gates = sums + (i64)row * 2 * columns + s.column;
         return Inputs{LOAD_PACK(upstream + (i64)row * columns + s.column), LOAD_PACK(gates), LOAD_PACK(gates + columns)};
     };
-    in_batches<4>(s.first, s.end, load, [&](int row, const Inputs& in) {
+    // Four rows of floats would not fit the registers.
+    in_batches<sizeof(real) == 2 ? 4 : 2>(s.first, s.end, load, [&](int row, const Inputs& in) {
         float d_gate[PACK], dx[PACK];
         EACH_IN_PACK(i) {
             const float gate = in.gate[i] + gate_shift[i], sigma = sigmoid(gate), silu = gate * sigma;
