@@ -50,7 +50,7 @@ pub struct ProfileProgress {
     pub pages: Option<Vec<RankProfile>>,
 }
 
-/// What one rank has recorded.
+/// The recorded steps of one rank.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RankProfile {
     /// The rank.
@@ -82,7 +82,7 @@ pub enum Track {
 /// A step, a phase of a step, or a kernel or library call on the GPU.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProfileSpan {
-    /// What ran.
+    /// The name of the step, phase or kernel.
     pub name: String,
     /// Where it ran.
     pub track: Track,
@@ -93,7 +93,7 @@ pub struct ProfileSpan {
     /// The bytes that it read and wrote, or 0 if unknown.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub bytes: u64,
-    /// Its floating-point operations, or 0 if unknown.
+    /// The number of floating-point operations, or 0 if unknown.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub flops: u64,
 }

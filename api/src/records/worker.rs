@@ -77,7 +77,7 @@ pub struct WorkerView {
     /// Whether the worker has its own certificate and key, instead of the cluster token.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_identity: bool,
-    /// What limits the projects whose tasks the worker gets. `None` if it serves all projects.
+    /// The reason why the worker serves only some projects, or `None` if it serves all.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restriction: Option<IsolationSupport>,
 }

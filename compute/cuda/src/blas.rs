@@ -36,7 +36,7 @@ pub struct Matrix<T: Element> {
     is_transposed: bool,
 }
 
-/// What a product adds to its sums before it rounds them.
+/// The terms that are added to a matrix product before it is rounded.
 #[derive(Clone, Debug)]
 pub struct Epilogue<T: Element> {
     /// A matrix with the output's layout. It may be the output itself.

@@ -210,8 +210,8 @@ fn suggest_faster_tensor(
     })
 }
 
-/// Returns the plan for the assumed hosts. On CPUs, it is that of earlier releases, if they found
-/// one.
+/// Returns the plan for the assumed hosts. On CPUs, the flat protocol is tried first, so that a
+/// job's `tensor`, and therefore its bits, stay the same across releases.
 fn find_reference_plan(
     workload: Workload,
     assumed: &ClusterTopology,

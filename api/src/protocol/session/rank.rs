@@ -104,7 +104,7 @@ pub enum RankOrder {
     Profile {
         /// The request number, echoed in the response.
         request: u64,
-        /// What the client asks for.
+        /// The client's request.
         profile: ProfileRequest,
     },
 }
