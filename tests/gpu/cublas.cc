@@ -2,6 +2,7 @@
 
 #include <unistd.h>
 
+#include <cmath>
 #include <cstdlib>
 #include <cstring>
 #include <set>
@@ -26,7 +27,12 @@ struct Operation {
     cublasComputeType_t compute;
     int32_t transposes_a = 0, transposes_b = 0, epilogue = CUBLASLT_EPILOGUE_DEFAULT;
     const char* bias = nullptr;
+    const float *a_scale = nullptr, *b_scale = nullptr;
+    // The stand-in's sums always have 32 bits.
+    int8_t accumulates_fast = 0;
 };
+
+static bool is_fp8(cudaDataType type) { return type == CUDA_R_8F_E4M3 || type == CUDA_R_8F_E5M2; }
 
 struct Preference {
     uint64_t workspace_bytes = 0;
@@ -43,7 +49,7 @@ struct Operand {
     bool is_transposed;
     int64_t rows, columns, leading;
 
-    size_t element_bytes() const { return type == CUDA_R_32F ? 4 : 2; }
+    size_t element_bytes() const { return type == CUDA_R_32F ? 4 : is_fp8(type) ? 1 : 2; }
     int64_t stored_rows() const { return is_transposed ? columns : rows; }
 
     Range range(bool is_written) const {
@@ -69,8 +75,16 @@ struct Product {
     bool is_tf32;
 };
 
+static float from_fp8(uint8_t byte, cudaDataType type) {
+    const int mantissa = type == CUDA_R_8F_E4M3 ? 3 : 2, bias = mantissa == 3 ? 7 : 15;
+    const int exponent = (byte & 0x7f) >> mantissa, fraction = byte & ((1 << mantissa) - 1);
+    const float magnitude = std::ldexp(float(exponent ? fraction + (1 << mantissa) : fraction), std::max(exponent, 1) - bias - mantissa);
+    return (byte & 0x7f) == 0x7f ? NAN : byte >> 7 ? -magnitude : magnitude;
+}
+
 // An element, as the bits of a float.
 static uint32_t bits_at(const void* all, cudaDataType type, int64_t at) {
+    if (is_fp8(type)) return __builtin_bit_cast(uint32_t, from_fp8(static_cast<const uint8_t*>(all)[at], type));
     return type == CUDA_R_32F ? static_cast<const uint32_t*>(all)[at] : uint32_t{static_cast<const uint16_t*>(all)[at]} << 16;
 }
 
@@ -219,6 +233,9 @@ EXPORT cublasStatus_t cublasLtMatmulDescSetAttribute(cublasLtMatmulDesc_t descri
     if (name == CUBLASLT_MATMUL_DESC_TRANSB) return set_attribute(operation.transposes_b, value, bytes);
     if (name == CUBLASLT_MATMUL_DESC_EPILOGUE) return set_attribute(operation.epilogue, value, bytes);
     if (name == CUBLASLT_MATMUL_DESC_BIAS_POINTER) return set_attribute(operation.bias, value, bytes);
+    if (name == CUBLASLT_MATMUL_DESC_A_SCALE_POINTER) return set_attribute(operation.a_scale, value, bytes);
+    if (name == CUBLASLT_MATMUL_DESC_B_SCALE_POINTER) return set_attribute(operation.b_scale, value, bytes);
+    if (name == CUBLASLT_MATMUL_DESC_FAST_ACCUM) return set_attribute(operation.accumulates_fast, value, bytes);
     return CUBLAS_STATUS_NOT_SUPPORTED;
 }
 
@@ -262,8 +279,12 @@ EXPORT cublasStatus_t cublasLtMatmul(cublasLtHandle_t handle, cublasLtMatmulDesc
     cudaDataType input_type = product.a.type, output_type = product.d.type;
     bool asks_tf32 = input_type == CUDA_R_32F && operation.compute == CUBLAS_COMPUTE_32F_FAST_TF32;
     product.is_tf32 = asks_tf32 && architecture() >= 80;
-    if (input_type != product.b.type || (input_type != CUDA_R_32F && input_type != CUDA_R_16BF) || product.c.type != output_type ||
-        (output_type != CUDA_R_32F && output_type != input_type) || (operation.compute != CUBLAS_COMPUTE_32F && !asks_tf32))
+    bool has_fp8 = is_fp8(input_type) && is_fp8(product.b.type);
+    if (has_fp8 && (architecture() < 89 || !operation.transposes_a || operation.transposes_b || product.a.leading % 16 || product.b.leading % 16 ||
+                    (input_type == CUDA_R_8F_E5M2 && product.b.type == input_type) || !operation.a_scale || !operation.b_scale))
+        return refuse_blas(call, CUBLAS_STATUS_NOT_SUPPORTED, "FP8 needs sm_89, the layout TN, rows of whole 16 bytes, a factor in E4M3, and both scales");
+    if ((input_type != product.b.type && !has_fp8) || product.c.type != output_type ||
+        (output_type != CUDA_R_32F && (output_type != CUDA_R_16BF || input_type == CUDA_R_32F)) || (operation.compute != CUBLAS_COMPUTE_32F && !asks_tf32))
         return refuse_blas(call, CUBLAS_STATUS_NOT_SUPPORTED,
                            text("there is no product of types %d and %d into %d, computed as %d", input_type, product.b.type, output_type, operation.compute));
     if (output_type == CUDA_R_16BF && preference.reductions & ~CUBLASLT_REDUCTION_SCHEME_COMPUTE_TYPE)
@@ -280,20 +301,23 @@ EXPORT cublasStatus_t cublasLtMatmul(cublasLtHandle_t handle, cublasLtMatmulDesc
 
     Range left = product.a.range(false), right = product.b.range(false), out = product.d.range(true);
     if (overlap(out, left) || overlap(out, right)) return refuse_blas(call, CUBLAS_STATUS_INVALID_VALUE, "D overlaps a factor");
-    Work work{"product", text("%s %ldx%ldx%ld", input_type == CUDA_R_16BF ? "bf16" : product.is_tf32 ? "tf32" : "f32", m, n, k), {left, right, out}, nullptr};
+    Work work{"product", text("%s %ldx%ldx%ld", has_fp8 ? "fp8" : input_type == CUDA_R_16BF ? "bf16" : product.is_tf32 ? "tf32" : "f32", m, n, k), {left, right, out}, nullptr};
     work.operations = uint64_t{2} * m * n * k;
     work.bytes = left.bytes + right.bytes + (product.beta ? 2 : 1) * out.bytes;
     if (product.beta && c != d) work.ranges.push_back(product.c.range(false));
     if (product.bias) work.ranges.push_back({product.bias, m * product.d.element_bytes(), false});
+    if (has_fp8) work.ranges.insert(work.ranges.end(), {{operation.a_scale, 4, false}, {operation.b_scale, 4, false}});
     work.ranges.push_back({workspace, workspace_bytes, true});
 
     static const long long wrong = setting("STANDIN_WRONG_GPU", -1), crashing = setting("STANDIN_CRASHING_GPU", -1),
                            hanging = setting("STANDIN_HANGING_GPU", -1);
     if (call.gpu->number == wrong) product.alpha *= 1.25f;
     if (call.gpu->number == crashing) abort();
-    work.run = [product, hangs = call.gpu->number == hanging] {
+    work.run = [product, operation, has_fp8, hangs = call.gpu->number == hanging]() mutable {
         while (hangs) pause();
-        if (!is_dry()) multiply(product);
+        if (is_dry()) return;
+        if (has_fp8) product.alpha *= *operation.a_scale * *operation.b_scale;
+        multiply(product);
     };
     return submit(call, std::move(work)) ? CUBLAS_STATUS_EXECUTION_FAILED : CUBLAS_STATUS_SUCCESS;
 }

@@ -77,6 +77,20 @@ STANDIN_INLINE void bf16x2_of(int line, unsigned& to, float upper, float lower) 
     to = unsigned(halves[1]) << 16 | halves[0];
 }
 
+// E4M3 or E5M2, by the bits of the mantissa. A number that is too large becomes the largest one.
+template <int mantissa> STANDIN_INLINE unsigned fp8_of(float x) {
+    constexpr int bias = mantissa == 3 ? 7 : 15, dropped = 23 - mantissa;
+    const float magnitude = fminf(fabsf(x), mantissa == 3 ? 448.0f : 57344.0f), least_normal = __uint_as_float((128 - bias) << 23);
+    const unsigned bits = __float_as_uint(magnitude), sign = __float_as_uint(x) >> 24 & 0x80;
+    if (x != x) return 0x7f;
+    if (magnitude < least_normal) return sign | unsigned(rintf(magnitude / least_normal * (1 << mantissa)));
+    return sign | (bits - ((127 - bias) << 23) + (1 << (dropped - 1)) - 1 + (bits >> dropped & 1)) >> dropped;
+}
+
+template <int mantissa> STANDIN_INLINE void fp8x2_of(int, unsigned short& to, float upper, float lower) {
+    to = fp8_of<mantissa>(upper) << 8 | fp8_of<mantissa>(lower);
+}
+
 STANDIN_INLINE void f16_of(int, unsigned short& to, float x) {
     unsigned bits = __float_as_uint(fabsf(x));
     if (x != x) to = 0x7fff;

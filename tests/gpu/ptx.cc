@@ -24,6 +24,8 @@ static std::vector<Instruction> instructions() {
         {"cp.async.wait_all", "", 80, "wait_all"},
         {"cvt.rn.bf16x2.f32", "r,f,f", 80, "bf16x2_of"},
         {"cvt.rn.bf16.f32", "h,f", 80, "bf16_of"},
+        {"cvt.rn.satfinite.e4m3x2.f32", "h,f,f", 89, "fp8x2_of", "3"},
+        {"cvt.rn.satfinite.e5m2x2.f32", "h,f,f", 89, "fp8x2_of", "2"},
         {"cvt.rn.f16.f32", "h,f", 0, "f16_of"},
         {"cvt.f32.f16", "f,h", 0, "f32_of_f16"},
         {"ex2.approx.ftz.f32", "f,f", 0, "ex2"},

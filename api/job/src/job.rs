@@ -161,6 +161,15 @@ pub enum Precision {
     Tf32,
     /// bfloat16: the range of f32, with 8 significant bits. Sums and weights keep 32 bits.
     Bf16,
+    /// Like `Bf16`, with 8-bit floats in the products of a transformer's layers, on a GPU.
+    Fp8,
+}
+
+impl Precision {
+    /// Returns whether activations are in bf16 on a GPU.
+    pub fn uses_bf16(self) -> bool {
+        matches!(self, Self::Bf16 | Self::Fp8)
+    }
 }
 
 impl fmt::Display for Precision {

@@ -258,6 +258,8 @@ impl CommandSpec {
     pub const BF16_GRADIENTS_LEVEL: u32 = 8;
     /// The level from which ranks record profiles.
     pub const PROFILE_LEVEL: u32 = 9;
+    /// The level from which ranks multiply in FP8.
+    pub const FP8_LEVEL: u32 = 9;
 
     /// Returns the protocol level that a worker needs to read this spec. A worker with a lower
     /// level would fail to read the spec and disconnect, so the leader does not send it such tasks.

@@ -34,6 +34,37 @@ pub struct Matrix<T: Element> {
     /// The distance between two stored rows.
     stride: usize,
     is_transposed: bool,
+    /// For bytes: their format, and the one number that all of them are multiplied by.
+    scaling: Option<(Fp8Format, Buffer)>,
+}
+
+/// A format of 8-bit floats, named by the bits of its exponent and its mantissa.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Fp8Format {
+    /// The more precise format, with values up to 448.
+    E4M3,
+    /// The wider format, with values up to 57,344.
+    E5M2,
+}
+
+/// How a matrix product adds up its terms. Each way gives the same bits in every run.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Summation {
+    /// In f32. Several thread blocks may share a sum, depending on the sizes.
+    #[default]
+    Split,
+    /// In f32, with each sum in one thread block, so that its order need not depend on the sizes.
+    Unsplit,
+    /// For FP8: like `Split`, but wholly in the tensor cores, whose sums have fewer bits than f32.
+    Fast,
+}
+
+impl Matrix<u8> {
+    /// Wraps 8-bit floats that stand for `scale` times their value. A row's length must be a
+    /// multiple of 16. In a product, only the right matrix is transposed, and it always is.
+    pub fn fp8(values: Buffer<u8>, columns: usize, format: Fp8Format, scale: Buffer) -> Self {
+        Self { scaling: Some((format, scale)), ..Self::new(values, columns) }
+    }
 }
 
 /// The terms that are added to a matrix product before it is rounded.
@@ -62,7 +93,7 @@ impl<T: Element> Matrix<T> {
             columns <= stride && values.len().is_multiple_of(stride),
             "{values:?} must form rows of {stride}"
         );
-        Self { values, columns, stride, is_transposed: false }
+        Self { values, columns, stride, is_transposed: false, scaling: None }
     }
 
     /// Returns the transpose without copying.
@@ -76,16 +107,23 @@ impl<T: Element> Matrix<T> {
         if self.is_transposed { [self.columns, rows] } else { [rows, self.columns] }
     }
 
+    /// Returns the GPU that holds the matrix.
+    pub fn gpu(&self) -> Gpu {
+        self.values.gpu()
+    }
+
     fn to_aligned(&self) -> Self {
-        Self { values: self.values.clone().into_aligned(), ..*self }
+        Self { values: self.values.clone().into_aligned(), ..self.clone() }
     }
 
     /// Describes the matrix as cuBLASLt sees it: column-major, and therefore transposed.
     fn layout(&self, cublas: &Cublas) -> Result<Owned<lt::cublasLtMatrixLayoutOpaque_t>, Error> {
-        let data_type = match T::NAME {
-            "float" => cudaDataType::CUDA_R_32F,
-            "bf16" => cudaDataType::CUDA_R_16BF,
-            other => panic!("matrix multiplication does not support {other}"),
+        let data_type = match (T::NAME, &self.scaling) {
+            ("float", _) => cudaDataType::CUDA_R_32F,
+            ("bf16", _) => cudaDataType::CUDA_R_16BF,
+            (_, Some((Fp8Format::E4M3, _))) => cudaDataType::CUDA_R_8F_E4M3,
+            (_, Some((Fp8Format::E5M2, _))) => cudaDataType::CUDA_R_8F_E5M2,
+            (other, None) => panic!("matrix multiplication does not support {other}"),
         };
         let [columns, rows] = [self.columns, self.values.len() / self.stride].map(|it| it as u64);
         // SAFETY: the call writes one handle.
@@ -175,11 +213,14 @@ impl CublasContext {
         [left, right]: [&Matrix<T>; 2],
         out: &Matrix<O>,
         Epilogue { addend, bias }: &Epilogue<O>,
+        summation: Summation,
     ) -> Result<(), Error> {
         let gpu = self.workspace.gpu();
         let cublas = &gpu.libraries().cublas;
         let compute_type = match (T::NAME, gpu.precision()) {
-            ("float", Precision::Tf32 | Precision::Bf16) => Compute::CUBLAS_COMPUTE_32F_FAST_TF32,
+            ("float", precision) if precision != Precision::F32 => {
+                Compute::CUBLAS_COMPUTE_32F_FAST_TF32
+            }
             _ => Compute::CUBLAS_COMPUTE_32F,
         };
 
@@ -196,9 +237,15 @@ impl CublasContext {
             operation.set(set, Setting::CUBLASLT_MATMUL_DESC_EPILOGUE, epilogue)?;
             operation.set(set, Setting::CUBLASLT_MATMUL_DESC_BIAS_POINTER, bias.address())?;
         }
+        if let (Some((_, a)), Some((_, b))) = (&right.scaling, &left.scaling) {
+            operation.set(set, Setting::CUBLASLT_MATMUL_DESC_A_SCALE_POINTER, a.address())?;
+            operation.set(set, Setting::CUBLASLT_MATMUL_DESC_B_SCALE_POINTER, b.address())?;
+            let is_fast = i8::from(summation == Summation::Fast);
+            operation.set(set, Setting::CUBLASLT_MATMUL_DESC_FAST_ACCUM, is_fast)?;
+        }
         let [a, b, d] = [right.layout(cublas)?, left.layout(cublas)?, out.layout(cublas)?];
 
-        let preference = algorithm_preference(cublas)?;
+        let preference = algorithm_preference(cublas, summation)?;
         let mut proposal = MaybeUninit::<lt::cublasLtMatmulHeuristicResult_t>::zeroed();
         let mut proposal_count = 0;
         // SAFETY: the descriptors are valid, and there is room for one result.
@@ -234,6 +281,7 @@ impl CublasContext {
 /// Returns the limits within which the heuristic chooses an algorithm.
 fn algorithm_preference(
     cublas: &Cublas,
+    summation: Summation,
 ) -> Result<Owned<lt::cublasLtMatmulPreferenceOpaque_t>, Error> {
     // SAFETY: the call writes one handle.
     let preference = Owned::create(cublas.cublasLtMatmulPreferenceDestroy, |preference| unsafe {
@@ -243,7 +291,10 @@ fn algorithm_preference(
     preference.set(set, Preference::CUBLASLT_MATMUL_PREF_MAX_WORKSPACE_BYTES, WORKSPACE_BYTES)?;
 
     // The other schemes round partial sums to the output's type.
-    let reduction = lt::cublasLtReductionScheme_t::CUBLASLT_REDUCTION_SCHEME_COMPUTE_TYPE;
+    let reduction = match summation {
+        Summation::Unsplit => lt::cublasLtReductionScheme_t::CUBLASLT_REDUCTION_SCHEME_NONE,
+        _ => lt::cublasLtReductionScheme_t::CUBLASLT_REDUCTION_SCHEME_COMPUTE_TYPE,
+    };
     preference.set(set, Preference::CUBLASLT_MATMUL_PREF_REDUCTION_SCHEME_MASK, reduction)?;
     for alignment in [
         Preference::CUBLASLT_MATMUL_PREF_MIN_ALIGNMENT_A_BYTES,
@@ -281,17 +332,31 @@ impl Gpu {
 
     /// Computes `out = left · right + addend + bias`.
     ///
-    /// The inputs are `f32` or `bf16`, and `out` is the same type or `f32`. Unless the precision is
-    /// [`Precision::F32`], `f32` inputs may be rounded to TF32. A matrix that is not 16-byte
-    /// aligned is copied.
+    /// The inputs are `f32`, `bf16` or [FP8](Matrix::fp8). `out` is `f32`, or `bf16` unless the
+    /// inputs are `f32`. Unless the precision is [`Precision::F32`], `f32` inputs may be rounded to
+    /// TF32. A matrix that is not 16-byte aligned is copied.
     ///
     /// # Panics
     /// If the shapes do not match, or `out` is transposed.
     pub fn matmul_with<T: Element, O: Element>(
         self,
+        operands: [&Matrix<T>; 2],
+        out: &Matrix<O>,
+        epilogue: Epilogue<O>,
+    ) {
+        self.matmul_summing(operands, out, epilogue, Summation::Split);
+    }
+
+    /// Like [`Gpu::matmul_with`], with a choice of how the terms are added.
+    ///
+    /// # Panics
+    /// If the shapes do not match, or `out` is transposed.
+    pub fn matmul_summing<T: Element, O: Element>(
+        self,
         [left, right]: [&Matrix<T>; 2],
         out: &Matrix<O>,
         Epilogue { addend, bias }: Epilogue<O>,
+        summation: Summation,
     ) {
         let [rows, inner] = left.shape();
         let [right_rows, columns] = right.shape();
@@ -299,7 +364,7 @@ impl Gpu {
             inner == right_rows
                 && out.shape() == [rows, columns]
                 && !out.is_transposed
-                && [T::NAME, "float"].contains(&O::NAME)
+                && size_of::<O>() >= size_of::<T>()
                 && addend.as_ref().is_none_or(|addend| addend.len() == out.values.len())
                 && bias.as_ref().is_none_or(|bias| bias.len() == columns),
             "{left:?} · {right:?} + {addend:?} + {bias:?} must fit {out:?}"
@@ -323,7 +388,7 @@ impl Gpu {
         let mut blas = self.lock_state::<Option<CublasContext>>();
         unwrap_or_raise(self.enter());
         let context = blas.get_or_insert_with(|| unwrap_or_raise(CublasContext::new(self)));
-        let multiply = || context.multiply([&left, &right], &aligned_out, &epilogue);
+        let multiply = || context.multiply([&left, &right], &aligned_out, &epilogue, summation);
         unwrap_or_raise(self.compute_stream().traced(describe, multiply));
         if !out.values.is_aligned() {
             self.compute_stream().copy(&aligned_out.values, &out.values);

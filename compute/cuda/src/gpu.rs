@@ -36,6 +36,8 @@ macro_rules! call {
 const MIN_ARCHITECTURE: u32 = VOLTA.start;
 /// The first architecture with TF32 and bf16 matmuls.
 const AMPERE: u32 = 80;
+/// The first architecture with FP8.
+const ADA: u32 = 89;
 
 /// A handle to a local GPU, which stays open until the process exits.
 #[derive(Clone, Copy)]
@@ -85,13 +87,18 @@ impl GpuProperties {
     /// # Errors
     /// If the GPU is too old.
     pub fn check_precision(&self, precision: Precision) -> Result<(), Error> {
-        let name = match precision {
-            Precision::Tf32 if self.architecture < AMPERE => "tf32",
-            Precision::Bf16 if self.architecture < AMPERE => "bf16",
-            _ => return Ok(()),
+        let (name, needed) = match precision {
+            Precision::F32 => return Ok(()),
+            Precision::Tf32 => ("tf32", AMPERE),
+            Precision::Bf16 => ("bf16", AMPERE),
+            Precision::Fp8 => ("fp8", ADA),
         };
+        if self.architecture >= needed {
+            return Ok(());
+        }
+        let best = if self.architecture < AMPERE { "f32" } else { "bf16" };
         Err(Error::Unavailable(format!(
-            "{self} cannot multiply in {name}, which needs sm_{AMPERE} or newer: use f32"
+            "{self} cannot multiply in {name}, which needs sm_{needed} or newer: use {best}"
         )))
     }
 }
@@ -312,6 +319,8 @@ pub enum Precision {
     Tf32,
     /// The caller rounds inputs to 8 significant bits.
     Bf16,
+    /// Like `Bf16`, and the caller quantises the inputs of large products to 8 bits.
+    Fp8,
 }
 
 /// The kernels loaded on a GPU, keyed by source file and then by kernel name.

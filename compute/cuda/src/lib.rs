@@ -28,7 +28,7 @@ mod stream;
 pub mod testing;
 mod trace;
 
-pub use blas::{Epilogue, Matrix};
+pub use blas::{Epilogue, Fp8Format, Matrix, Summation};
 pub use buffer::{Buffer, Element};
 pub use compiler::{CompileOutput, Compiler, source_digest};
 pub use cudnn::{AttentionBuffers, AttentionPlan, AttentionShape, PackedSequences};

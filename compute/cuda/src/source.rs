@@ -40,7 +40,7 @@ pub fn override_sources(folder: &Path, embedded: &[&str]) -> io::Result<()> {
     let unknown = files.keys().map(String::as_str).filter(|name| !is_known(name)).min();
     if let Some(found) = unknown.or(files.is_empty().then_some("none")) {
         return Err(io::Error::other(format!(
-            "expected files named as in compute/ops/src/gpu or compute/cuda/src, found {found}"
+            "expected files named as those under compute/, found {found}"
         )));
     }
     assert!(OVERRIDES.set(files).is_ok(), "sources are replaced before their first use");

@@ -79,38 +79,32 @@ pub fn lora_linear(
         None => FrozenMatrix::Owned(weight.clone().into()),
     };
     let bias = bias.map(FlatBuffer::from);
-    if let Some(gpu) = frozen_matrix.values().gpu() {
-        let weight = match frozen_matrix {
-            FrozenMatrix::Lent(_) => weight,
-            FrozenMatrix::Owned(values) => values.into_tensor(),
-        };
-        let sums =
-            linear(x.clone(), weight, bias.map(FlatBuffer::into_tensor), Activation::None, stack);
-        return gpu::low_rank::apply_lora_updates(gpu, x, sums, activation, pairs);
-    }
+    let gpu = frozen_matrix.values().gpu();
+    let [rows, input_width] = x.dims();
+    let sizes = [rows, input_width, weight.dims()[0] / input_width];
 
     let updates = pairs.iter().map(|pair| pair.update.clone()).collect();
-    let op = LoraLinear { weight: frozen_matrix, bias, activation, updates };
+    let layer = LoraLinear { weight: frozen_matrix, bias, activation, updates };
     let factors = pairs.into_iter().flat_map(|pair| pair.factors).map(op_input);
     let inputs: Vec<OpInput> = [op_input(x)].into_iter().chain(factors).collect();
     // The inputs are `x` and two factors per update.
     match inputs.len() {
-        3 => op.run::<3>(inputs),
-        5 => op.run::<5>(inputs),
-        _ => op.run::<7>(inputs),
+        3 => layer.run::<3>(gpu, sizes, inputs),
+        5 => layer.run::<5>(gpu, sizes, inputs),
+        _ => layer.run::<7>(gpu, sizes, inputs),
     }
 }
 
 /// A dense layer's frozen weight.
 #[derive(Clone, Debug)]
-enum FrozenMatrix {
+pub(crate) enum FrozenMatrix {
     Owned(FlatBuffer),
     /// In memory only while a pass runs through the layer; see `matrices.rs`.
     Lent(NodeId),
 }
 
 impl FrozenMatrix {
-    fn values(&self) -> FlatBuffer {
+    pub(crate) fn values(&self) -> FlatBuffer {
         match self {
             Self::Owned(values) => values.clone(),
             Self::Lent(node) => {
@@ -122,15 +116,15 @@ impl FrozenMatrix {
 }
 
 #[derive(Clone, Debug)]
-struct LoraLinear {
-    weight: FrozenMatrix,
-    bias: Option<FlatBuffer>,
-    activation: Activation,
-    updates: Vec<LoraUpdate>,
+pub(crate) struct LoraLinear {
+    pub weight: FrozenMatrix,
+    pub bias: Option<FlatBuffer>,
+    pub activation: Activation,
+    pub updates: Vec<LoraUpdate>,
 }
 
 #[derive(Clone, Debug)]
-struct LoraState {
+pub(crate) struct LoraState {
     inputs: Vec<FlexTensor>,
     /// `scale · x · a` of each update.
     low_rank: Vec<Vec<f32>>,
@@ -138,9 +132,17 @@ struct LoraState {
 }
 
 impl LoraLinear {
-    fn run<const N: usize>(self, inputs: Vec<OpInput>) -> Tensor<2> {
+    fn run<const N: usize>(
+        self,
+        gpu: Option<cuda::Gpu>,
+        sizes: [usize; 3],
+        inputs: Vec<OpInput>,
+    ) -> Tensor<2> {
         let Ok(inputs) = <[OpInput; N]>::try_from(inputs) else { panic!("at most three updates") };
-        apply_op(self, inputs)
+        match gpu {
+            Some(gpu) => apply_op(gpu::low_rank::GpuLora { gpu, layer: self, sizes }, inputs),
+            None => apply_op(self, inputs),
+        }
     }
 }
 

@@ -67,9 +67,10 @@ fn the_check_passes_on_mock_gpus() {
     let arguments = ["--json", "--time", "300ms", "--max-size", "1KiB"];
     let report = run(&mut check_command(folder, 2, &arguments)).expect_code(0).last_json();
 
-    let per_gpu_checks = |part: &'static str| {
+    let precisions = &["f32", "tf32", "bf16", "fp8"];
+    let per_gpu_checks = |part: &'static str, count: usize| {
         (0..2).flat_map(move |gpu| {
-            ["f32", "tf32", "bf16"].map(|it| format!("passed {gpu} {part} in {it}"))
+            precisions[..count].iter().map(move |it| format!("passed {gpu} {part} in {it}"))
         })
     };
     let serving_checks = (0..2).flat_map(|gpu| {
@@ -77,9 +78,9 @@ fn the_check_passes_on_mock_gpus() {
     });
     let other_checks = ["all-reduce", "training", "repeated training", "recovery on 2 GPUs"];
     let other_checks = other_checks.map(|name| format!("passed - {name}"));
-    let expected: Vec<String> = per_gpu_checks("operations")
+    let expected: Vec<String> = per_gpu_checks("operations", 4)
         .chain(serving_checks)
-        .chain(per_gpu_checks("speed"))
+        .chain(per_gpu_checks("speed", 3))
         .chain(other_checks)
         .collect();
     assert_eq!((check_summaries(&report), &report["passed"]), (expected, &Value::Bool(true)));

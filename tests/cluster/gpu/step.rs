@@ -93,6 +93,30 @@ fn tf32_and_bf16_stay_close_to_f32_and_resuming_is_bit_identical() {
     assert_eq!(weights_digest(&resumed_run), weights_digest(&bf16));
 }
 
+#[test]
+fn fp8_stays_close_to_bf16_and_has_the_same_bits_on_any_ranks() {
+    let folder = &*new_scratch_dir();
+    let train = |precision: &str, layout: &str| {
+        let overrides = [
+            &format!("resources.precision={precision}"),
+            "hyperparameters.width=32",
+            "hyperparameters.mlp_width=48",
+            "batch.lanes=2",
+            "batch.microbatch=1",
+        ];
+        let overrides = [&overrides[..], &Vec::from_iter(layout.split_whitespace())].concat();
+        let folder = folder.join(format!("{precision}{}", layout.len()));
+        run(&mut TinyModel::Llama.on_gpu(&folder, &overrides)).expect_code(0)
+    };
+
+    let [bf16, fp8] = ["bf16", "fp8"].map(|precision| train(precision, ""));
+    assert_near(&losses(&fp8), &losses(&bf16), 3e-2, "fp8");
+    assert_ne!(losses(&fp8), losses(&bf16));
+    for layout in ["resources.ranks=2 parallel.zero=3", "resources.ranks=2 parallel.pipeline=2"] {
+        assert_eq!(weights_digest(&train("fp8", layout)), weights_digest(&fp8), "{layout}");
+    }
+}
+
 /// Asserts that on a host without GPUs the command fails instead of waiting for one.
 fn assert_fails_without_gpu(mut local_command: Command, folder: &Path) {
     let stderr = run(with_mock_libraries(&mut local_command, folder).env("STANDIN_GPUS", "0"))

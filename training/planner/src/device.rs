@@ -49,6 +49,8 @@ pub struct DeviceProfile {
 pub(super) struct TensorCores {
     tf32: f64,
     pub bf16: f64,
+    /// How much faster a matrix multiplication is in FP8 than in bf16, if the GPU has FP8.
+    pub fp8_speedup: Option<f64>,
     efficiency: f64,
 }
 
@@ -140,7 +142,8 @@ impl DeviceProfile {
         match precision {
             Precision::F32 => Some(device.flops),
             Precision::Tf32 => device.tensor_cores.map(|cores| cores.tf32),
-            Precision::Bf16 => device.tensor_cores.map(|cores| cores.bf16),
+            // As is usual, the utilisation in FP8 is also stated against the bf16 peak.
+            Precision::Bf16 | Precision::Fp8 => device.tensor_cores.map(|cores| cores.bf16),
         }
     }
 
@@ -148,7 +151,7 @@ impl DeviceProfile {
     pub(super) fn matmul_flops(&self, precision: Precision) -> f64 {
         match (self.tensor_cores, precision) {
             (Some(cores), Precision::Tf32) => cores.tf32 * cores.efficiency,
-            (Some(cores), Precision::Bf16) => cores.bf16 * cores.efficiency,
+            (Some(cores), Precision::Bf16 | Precision::Fp8) => cores.bf16 * cores.efficiency,
             _ => self.flops * self.efficiency,
         }
     }

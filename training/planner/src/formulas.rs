@@ -74,7 +74,7 @@ impl ParallelLayout {
 
     /// Returns whether the GPU optimizer also writes a bf16 copy of the weights.
     pub(super) fn stores_bf16_weights(&self, workload: &Workload) -> bool {
-        workload.precision == Precision::Bf16 && self.shards() == 1
+        workload.precision.uses_bf16() && self.shards() == 1
     }
 
     /// Returns the number of ranks that attention is sharded over.
@@ -278,6 +278,6 @@ impl Workload {
     /// Returns the bytes per GPU matmul operand, which also applies to activations inside a
     /// residual branch.
     pub(super) fn operand_bytes(&self) -> f64 {
-        if self.precision == Precision::Bf16 { BF16_BYTES } else { F32_BYTES }
+        if self.precision.uses_bf16() { BF16_BYTES } else { F32_BYTES }
     }
 }

@@ -450,8 +450,7 @@ fn find_obstacle(spec: &JobSpec, gpus: &[&Gpu], capacity: &JobCapacity) -> Optio
     }
 
     let gpu = gpus.iter().find(|gpu| !has_bf16(gpu))?;
-    (spec.resources.precision == Precision::Bf16)
-        .then(|| format!("the {} may lack bf16", describe_gpu(gpu)))
+    spec.resources.precision.uses_bf16().then(|| format!("the {} may lack bf16", describe_gpu(gpu)))
 }
 
 /// Returns whether the GPU is known to multiply in bf16.

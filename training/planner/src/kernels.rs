@@ -25,6 +25,10 @@ const SWIGLU_ACCESSES: f64 = 8.0;
 const FORWARD_SHARE: f64 = 0.4;
 /// Reads and writes of the residual stream by the embedding and the final norm.
 const EMBEDDING_AND_HEAD_ACCESSES: f64 = 8.0;
+/// The bytes that a pass moves to quantise an activation: it is read twice, and written in two
+/// layouts. A weight needs one layout per pass, and the backward pass reuses its scale.
+const FP8_ACTIVATION_BYTES: f64 = 6.0;
+const FP8_WEIGHT_BYTES: f64 = 4.0;
 
 /// Launches per layer and microbatch, rounded up. They only bound the time of small passes.
 const FORWARD_LAUNCHES: f64 = 12.0;
@@ -35,7 +39,8 @@ const BACKWARD_LAUNCHES: f64 = 24.0;
 pub struct KernelCost {
     /// A rough count of kernel launches, including matrix multiplications.
     pub launches: f64,
-    /// Floating-point operations in matrix multiplications.
+    /// Floating-point operations in matrix multiplications. Those in FP8 count as the fewer bf16
+    /// operations that take as long.
     #[serde(rename = "product_operations")]
     pub matmul_flops: f64,
     /// Floating-point operations in attention.
@@ -113,7 +118,10 @@ impl GpuCostModel<'_> {
         let tokens = workload.microbatch_tokens();
         let matrix_parameters = mesh.matrix_parameters_per_rank(sizes);
 
-        let matmul_flops = 2.0 * tokens * matrix_parameters;
+        let is_fp8 = workload.precision == Precision::Fp8;
+        let fp8_speedup = self.device.tensor_cores.and_then(|cores| cores.fp8_speedup);
+        let speedup = fp8_speedup.filter(|_| is_fp8).unwrap_or(1.0);
+        let matmul_flops = 2.0 * tokens * matrix_parameters / speedup;
         // Two matmuls, in which a token attends to half of the sequence on average.
         let attention_flops = 2.0 * tokens * sizes.sequence_length as f64 * query_width(sizes)
             / mesh.attention_ranks(sizes);
@@ -125,9 +133,17 @@ impl GpuCostModel<'_> {
             + workload.operand_bytes() * (BRANCH_ACCESSES * width + mlp_accesses * mlp_width);
         // Without a bf16 copy of the weights, each pass rounds them again.
         let rounding_bytes = amount_if(
-            workload.precision == Precision::Bf16 && !mesh.stores_bf16_weights(workload),
+            workload.precision.uses_bf16() && !mesh.stores_bf16_weights(workload),
             (F32_BYTES + BF16_BYTES) * matrix_parameters,
         );
+
+        // Each product's input is quantised in the forward pass, and its gradient in the backward.
+        let features = 4.0 * width + mlp_width * if sizes.has_gated_mlp { 1.5 } else { 1.0 };
+        let rounding_bytes = rounding_bytes
+            + amount_if(
+                is_fp8,
+                FP8_ACTIVATION_BYTES * tokens * features + FP8_WEIGHT_BYTES * matrix_parameters,
+            );
 
         LayerCost {
             forward: KernelCost {
@@ -190,7 +206,7 @@ impl GpuCostModel<'_> {
     fn attention_rate(&self) -> f64 {
         let Workload { sizes, precision, .. } = self.workload;
         let rates = &self.device.kernels;
-        let uses_tensor_cores = *precision == Precision::Bf16 && sizes.head_size.is_multiple_of(8);
+        let uses_tensor_cores = precision.uses_bf16() && sizes.head_size.is_multiple_of(8);
         let long_sequence_rate = match (self.device.tensor_cores, sizes.head_size) {
             (Some(cores), ..=64) if uses_tensor_cores => rates.attention_64 * cores.bf16,
             (Some(cores), ..=128) if uses_tensor_cores => rates.attention_128 * cores.bf16,

@@ -5,7 +5,7 @@
 //! operations; Rajbhandari et al. 2020, "ZeRO: memory optimizations toward training trillion parameter models".
 
 use algorithms::{CPU_TARGETS_PER_CHUNK, gpu_targets_per_chunk};
-use api::job::{PipelineSchedule, Precision};
+use api::job::PipelineSchedule;
 use collective::Protocol;
 use serde::Serialize;
 
@@ -259,7 +259,7 @@ fn library_workspace_bytes(workload: &Workload, mesh: &ParallelLayout) -> f64 {
     let heads = sizes.heads as f64 / mesh.attention_ranks(sizes);
     let scores = heads * workload.microbatch_tokens() * sizes.sequence_length as f64;
     let attention_bytes = (BF16_BYTES * scores).min(MAX_ATTENTION_WORKSPACE_BYTES);
-    CUBLAS_WORKSPACE_BYTES + amount_if(workload.precision == Precision::Bf16, attention_bytes)
+    CUBLAS_WORKSPACE_BYTES + amount_if(workload.precision.uses_bf16(), attention_bytes)
 }
 
 /// Returns the bytes per token that a layer saves for its backward pass, given `operand_bytes` per

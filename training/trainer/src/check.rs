@@ -259,7 +259,8 @@ fn check_operations(gpu: Gpu) -> CheckResult {
     }
 
     let cases = ops::gpu::check_cases();
-    for (precision, name) in supported_precisions(gpu) {
+    let fp8 = gpu.properties().check_precision(Precision::Fp8).map(|()| (Precision::Fp8, "fp8"));
+    for (precision, name) in supported_precisions(gpu).chain(fp8) {
         gpu.set_precision(precision);
         emit_event(&CheckEvent::Started(format!(
             "comparing the fast kernels with the plain ones in {name}"

@@ -56,6 +56,7 @@ pub(crate) fn cuda_precision(precision: Precision) -> cuda::Precision {
         Precision::F32 => cuda::Precision::F32,
         Precision::Tf32 => cuda::Precision::Tf32,
         Precision::Bf16 => cuda::Precision::Bf16,
+        Precision::Fp8 => cuda::Precision::Fp8,
     }
 }
 
@@ -80,6 +81,7 @@ fn fingerprint(resources: &JobResources, device: &Device) -> String {
     let precision_suffix = match (resources.precision, device) {
         (Precision::F32, _) => String::new(),
         (Precision::Tf32, _) => "+tf32".into(),
+        (Precision::Fp8, _) => "+fp8".into(),
         (Precision::Bf16, Device::Gpu(_)) => "+bf16".into(),
         (Precision::Bf16, Device::Cpu) => format!("+{}", ops::bf16_instructions()),
     };

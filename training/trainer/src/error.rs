@@ -1,6 +1,6 @@
 //! Errors that are fatal to a rank.
 
-use api::job::{JobSpec, Precision, Recompute};
+use api::job::{JobSpec, Recompute};
 use api::{Rank, Step};
 
 use crate::train::divergence::BadMicrobatches;
@@ -78,10 +78,7 @@ impl TrainError {
         let remedies = [
             (spec.batch.microbatch_size() > 1, "lower batch.microbatch, or "),
             (spec.parallel.recompute != Recompute::Full, "set parallel.recompute = \"full\", or "),
-            (
-                spec.resources.precision != Precision::Bf16,
-                "set resources.precision = \"bf16\", or ",
-            ),
+            (!spec.resources.precision.uses_bf16(), "set resources.precision = \"bf16\", or "),
         ];
         let remedies: String =
             remedies.iter().filter(|remedy| remedy.0).map(|remedy| remedy.1).collect();

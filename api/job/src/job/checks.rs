@@ -26,9 +26,21 @@ impl JobSpec {
                 "resources.ranks.min = {min} is more than resources.ranks.max = {max}"
             ));
         }
-        if self.resources.precision == Precision::Tf32 && self.resources.device != DeviceKind::Cuda
+        let precision = self.resources.precision;
+        if matches!(precision, Precision::Tf32 | Precision::Fp8)
+            && self.resources.device != DeviceKind::Cuda
         {
-            return fail("resources.precision = \"tf32\" needs resources.device = \"cuda\"; the CPU supports \"f32\" and \"bf16\"".into());
+            return fail(format!(
+                "resources.precision = \"{precision}\" needs resources.device = \"cuda\"; the CPU \
+                 supports \"f32\" and \"bf16\""
+            ));
+        }
+        if precision == Precision::Fp8 && self.algorithm != "transformer" {
+            return fail(format!(
+                "resources.precision = \"fp8\" is for the algorithm `transformer`, not `{}`: use \
+                 \"bf16\"",
+                self.algorithm
+            ));
         }
 
         let global_batch = self.batch.global.get();

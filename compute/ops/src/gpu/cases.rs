@@ -15,6 +15,7 @@ pub struct CheckCase {
     pub name: String,
     uses_matmul: bool,
     uses_bf16: bool,
+    uses_fp8: bool,
     is_exact: bool,
     input_lengths: Vec<usize>,
     run: Box<RunFn>,
@@ -103,6 +104,7 @@ impl CheckCase {
             name: name.into(),
             uses_matmul: false,
             uses_bf16: false,
+            uses_fp8: false,
             is_exact: false,
             input_lengths: input_lengths.to_vec(),
             run: Box::new(run),
@@ -125,12 +127,18 @@ impl CheckCase {
         Self { uses_bf16: true, ..self }
     }
 
+    /// Marks the case as having sizes that are multiplied in FP8, in that precision.
+    pub(super) fn with_fp8(self, uses_fp8: bool) -> Self {
+        Self { uses_fp8, ..self }
+    }
+
     /// Returns whether the case is worth running in `precision`.
     pub fn applies_to(&self, precision: Precision) -> bool {
         match precision {
             Precision::F32 => true,
             Precision::Tf32 => self.uses_matmul,
             Precision::Bf16 => self.uses_matmul || self.uses_bf16,
+            Precision::Fp8 => self.uses_fp8,
         }
     }
 
@@ -152,6 +160,7 @@ impl CheckCase {
             .map(|(actual, expected)| max_relative_error(&actual.read(), &expected.read()));
         let tolerance = match gpu.precision() {
             _ if self.is_exact => 0.0,
+            Precision::Fp8 => 0.15,
             Precision::Tf32 if self.uses_matmul => 4e-3,
             Precision::Bf16 if self.uses_matmul => 3e-2,
             Precision::Bf16 if self.uses_bf16 => 1e-2,

@@ -21,7 +21,7 @@ pub(crate) struct GpuDropout {
 }
 
 impl GpuDropout {
-    fn apply_mask(&self, x: &FlexTensor) -> FlexTensor {
+    pub(super) fn apply_mask(&self, x: &FlexTensor) -> FlexTensor {
         let Self { gpu, mask: DropoutMask { seed, drop_threshold, scale } } = *self;
         let [k0, k1, k2, k3] = [0, 1, 2, 3].map(|i| u64::from_le_bytes(seed.as_chunks().0[i]));
         let values = to_gpu_values(gpu, x);

@@ -156,21 +156,14 @@ KERNEL add_branch(float* __restrict__ out, const float* __restrict__ x, const re
     });
 }
 
-// Copies `sums`, and adds a multiple of `part` to `width` of their columns, from `first`.
-KERNEL add_columns(real* __restrict__ out, const real* __restrict__ sums, const real* __restrict__ part, int first, int width, float scale,
-                   int rows, int columns, int height) {
-    struct Inputs {
-        Reals sums, part;
-    };
+// Writes a multiple of `part` to the columns from `first` of a matrix with rows of `stride`.
+KERNEL put_columns(real* __restrict__ out, const real* __restrict__ part, int stride, int first, float scale, int rows, int columns,
+                   int height) {
     const Strip s = own_strip(rows, columns, height);
-    if (s.column < first || s.column >= first + width) part = nullptr;
-    auto load = [&](int row) {
-        return Inputs{LOAD_PACK(sums + (i64)row * columns + s.column), LOAD_OPTIONAL_PACK(part, (i64)row * width + s.column - first)};
-    };
-    in_batches<4>(s.first, s.end, load, [&](int row, const Inputs& in) {
+    in_batches<4>(s.first, s.end, [&](int row) { return LOAD_PACK(part + (i64)row * columns + s.column); }, [&](int row, const Reals& x) {
         float y[PACK];
-        EACH_IN_PACK(i) y[i] = fmaf(scale, in.part[i], in.sums[i]);
-        store_pack(out + (i64)row * columns + s.column, y);
+        EACH_IN_PACK(i) y[i] = scale * x[i];
+        store_pack(out + (i64)row * stride + first + s.column, y);
     });
 }
 

@@ -3,6 +3,7 @@
 use burn::backend::flex::FlexTensor;
 use cuda::{Argument, Buffer, Epilogue, Gpu, Grid};
 
+use super::fp8::{self, Fp8Products};
 use super::product::{MatmulOperand, matmul, matmul_onto, matmul_with};
 use super::sums::column_sums;
 use super::{
@@ -33,23 +34,29 @@ pub(crate) struct GpuLinear {
 
 #[derive(Clone, Debug)]
 pub(crate) struct LinearState {
-    x: MatmulOperand,
+    products: Products,
     weight: FlexTensor,
     activation_input: Option<ActivationInput>,
-    /// The gradient of the matmul result, set by [`FusedOp::prepare_backward`].
-    gradient: Option<MatmulOperand>,
     /// Per-strip sums of that gradient, if there is a bias.
     bias_partials: Option<Buffer>,
     weight_gradient_sum: Option<Buffer>,
+}
+
+/// The factors of the backward products, except for the weight. [`FusedOp::prepare_backward`] sets
+/// the gradient of the forward product.
+#[derive(Clone, Debug)]
+enum Products {
+    Plain { x: MatmulOperand, gradient: Option<MatmulOperand> },
+    Fp8(Fp8Products),
 }
 
 /// The inputs of an activation, saved for the backward pass.
 #[derive(Clone, Debug)]
 pub(super) struct ActivationInput {
     /// The matmul result, before the bias and the activation.
-    pub sums: GpuValues,
-    pub bias: Option<Buffer>,
-    pub activation: Activation,
+    sums: GpuValues,
+    bias: Option<Buffer>,
+    activation: Activation,
 }
 
 impl GpuLinear {
@@ -63,16 +70,46 @@ impl GpuLinear {
             false => MatmulOperand::new(values, outputs),
         }
     }
+
+    fn input_gradient(&self, LinearState { products, weight, .. }: &LinearState) -> GpuValues {
+        match products {
+            Products::Plain { gradient, .. } => {
+                let gradient = gradient.as_ref().expect("the pass has begun");
+                matmul(gradient, &self.weight_operand(weight).transposed(), None, self.sizes[1])
+            }
+            Products::Fp8(products) => {
+                products.input_gradient(to_gpu_values(self.gpu, weight), self.sizes)
+            }
+        }
+    }
+
+    /// Returns the weight's gradient, added to `sum`.
+    fn weight_gradient(&self, products: &Products, sum: Option<Buffer>) -> Buffer {
+        match products {
+            Products::Plain { x, gradient } => {
+                let gradient = gradient.as_ref().expect("the pass has begun");
+                let [left, right] = if self.is_transposed { [gradient, x] } else { [x, gradient] };
+                matmul_onto(&left.clone().transposed(), right, sum)
+            }
+            Products::Fp8(products) => products.weight_gradient(sum, self.sizes[1] * self.sizes[2]),
+        }
+    }
+}
+
+impl ActivationInput {
+    /// Returns what the backward pass needs, which is nothing without an activation.
+    pub(super) fn saved(
+        sums: GpuValues,
+        bias: Option<Buffer>,
+        activation: Activation,
+    ) -> Option<Self> {
+        (activation != Activation::None).then_some(Self { sums, bias, activation })
+    }
 }
 
 /// Launches a kernel of `linear.cu` with a thread for each strip of a matrix. The sizes are passed
 /// after `arguments`.
-pub(super) fn launch_strips(
-    kernels: Kernels,
-    name: &str,
-    shape: [usize; 2],
-    arguments: &[&dyn Argument],
-) {
+fn launch_strips(kernels: Kernels, name: &str, shape: [usize; 2], arguments: &[&dyn Argument]) {
     launch_strips_of(STRIP_ROWS, kernels, name, shape, arguments);
 }
 
@@ -104,6 +141,32 @@ pub(super) fn take_columns(
         [rows, columns],
         &[&out, matrix, &stride, &first, &scale],
     );
+    out
+}
+
+/// Writes `scale` times `part` to `columns` columns of a matrix with rows of `stride` values, from
+/// `first`.
+pub(super) fn put_columns(
+    matrix: &GpuValues,
+    part: &GpuValues,
+    [stride, first, columns]: [usize; 3],
+    scale: f32,
+) {
+    let kernels = matrix.kernels(&SOURCE, &[stride, first, columns]);
+    let shape = [part.len() / columns, columns];
+    launch_strips(kernels, "put_columns", shape, &[matrix, part, &stride, &first, &scale]);
+}
+
+/// Computes `x + (branch + bias)` in f32.
+pub(super) fn add_branch(
+    x: &Buffer,
+    branch: &GpuValues,
+    bias: &Option<Buffer>,
+    shape: [usize; 2],
+) -> Buffer {
+    let out = x.gpu().alloc_uninit(x.len());
+    let kernels = branch.kernels(&SOURCE, &shape[1..]);
+    launch_strips(kernels, "add_branch", shape, &[&out, x, branch, bias]);
     out
 }
 
@@ -164,34 +227,45 @@ impl<const N: usize> FusedOp<N> for GpuLinear {
     fn forward(
         &self,
         inputs: &[FlexTensor; N],
-        _save_for_backward: bool,
+        save_for_backward: bool,
     ) -> (FlexTensor, LinearState) {
         let Self { gpu, activation, sizes: [rows, input_width, outputs], .. } = *self;
-        let x = MatmulOperand::new(to_gpu_values(gpu, &inputs[0]), input_width);
+        let x = to_gpu_values(gpu, &inputs[0]);
         let weight = inputs[1].clone();
-        let operand = self.weight_operand(&weight);
-        let bias = inputs.get(2);
-
-        let mut activation_input = None;
-        let out = if let Some(residual) = &self.residual {
-            let out: Buffer = gpu.alloc_uninit(rows * outputs);
-            matmul_with(&x, &operand, &out, residual.clone());
-            out.into()
-        } else if activation == Activation::None {
-            matmul(&x, &operand, bias.map(|bias| to_gpu_values(gpu, bias)), outputs)
-        } else {
-            let sums = matmul(&x, &operand, None, outputs);
-            let bias = bias.map(|bias| to_f32_buffer(gpu, bias));
-            let out = apply_activation(&sums, [rows, outputs], &bias, activation);
-            activation_input = Some(ActivationInput { sums, bias, activation });
-            out
+        // Without an activation, the product adds the bias.
+        let (product_bias, activation_bias) = match (inputs.get(2), activation) {
+            (bias, Activation::None) => (bias.map(|bias| to_gpu_values(gpu, bias)), None),
+            (bias, _) => (None, bias.map(|bias| to_f32_buffer(gpu, bias))),
         };
 
+        let widths = [input_width, outputs];
+        let (sums, products) = if !self.is_transposed && fp8::applies_to(gpu, widths) {
+            let factors = [x, to_gpu_values(gpu, &weight)];
+            let (mut sums, products) =
+                Fp8Products::forward(factors, product_bias, widths, save_for_backward);
+            if let Some(Epilogue { addend: Some(residual), bias }) = self.residual.clone() {
+                let bias = bias.map(Buffer::into_aligned);
+                sums = add_branch(&residual.into_aligned(), &sums, &bias, [rows, outputs]).into();
+            }
+            (sums, Products::Fp8(products))
+        } else {
+            let x = MatmulOperand::new(x, input_width);
+            let operand = self.weight_operand(&weight);
+            let sums = if let Some(residual) = &self.residual {
+                let out: Buffer = gpu.alloc_uninit(rows * outputs);
+                matmul_with(&x, &operand, &out, residual.clone());
+                out.into()
+            } else {
+                matmul(&x, &operand, product_bias, outputs)
+            };
+            (sums, Products::Plain { x, gradient: None })
+        };
+
+        let out = apply_activation(&sums, [rows, outputs], &activation_bias, activation);
         let saved = LinearState {
-            x,
+            products,
             weight,
-            activation_input,
-            gradient: None,
+            activation_input: ActivationInput::saved(sums, activation_bias, activation),
             bias_partials: None,
             weight_gradient_sum: None,
         };
@@ -205,21 +279,12 @@ impl<const N: usize> FusedOp<N> for GpuLinear {
         needs_gradient: [bool; N],
     ) -> [Option<FlexTensor>; N] {
         let [rows, inputs, outputs] = self.sizes;
-        let gradient = saved.gradient.take().expect("the pass has begun");
         std::array::from_fn(|input| {
             needs_gradient[input].then(|| match input {
-                0 => {
-                    let weight = self.weight_operand(&saved.weight).transposed();
-                    wrap_tensor(&[rows, inputs], matmul(&gradient, &weight, None, inputs))
-                }
+                0 => wrap_tensor(&[rows, inputs], self.input_gradient(&saved)),
                 1 => {
-                    let [left, right] = match self.is_transposed {
-                        true => [&gradient, &saved.x],
-                        false => [&saved.x, &gradient],
-                    };
                     let sum = saved.weight_gradient_sum.take();
-                    let sum = matmul_onto(&left.clone().transposed(), right, sum);
-                    wrap_tensor(&[inputs * outputs], sum)
+                    wrap_tensor(&[inputs * outputs], self.weight_gradient(&saved.products, sum))
                 }
                 _ => {
                     let bias_partials = saved.bias_partials.as_ref().expect("there is a bias");
@@ -250,14 +315,20 @@ impl<const N: usize> FusedOp<N> for GpuLinear {
             // The third input, if present, is the bias.
             N == 3,
         );
-        saved.gradient = Some(MatmulOperand::new(gradient, outputs));
+        match &mut saved.products {
+            Products::Plain { gradient: slot, .. } => {
+                *slot = Some(MatmulOperand::new(gradient, outputs));
+            }
+            Products::Fp8(products) => products.set_gradient(gradient, outputs),
+        }
         saved.bias_partials = bias_partials;
     }
 }
 
 pub(super) fn check_cases() -> Vec<CheckCase> {
-    let mut cases = Vec::new();
-    for [rows, inputs, outputs] in [[70, 13, 22], [33, 40, 144], [1, 9, 6]] {
+    let mut all_cases = Vec::new();
+    for [rows, inputs, outputs] in [[70, 13, 22], [133, 48, 144], [1, 9, 6]] {
+        let mut cases = Vec::new();
         let sizes = format!("{rows} × {inputs} × {outputs}");
         let lengths = [rows * inputs, inputs * outputs, outputs];
         for activation in [Activation::None, Activation::Gelu, Activation::SwiGlu] {
@@ -299,7 +370,8 @@ pub(super) fn check_cases() -> Vec<CheckCase> {
                 )
             },
         ));
+        let uses_fp8 = inputs.is_multiple_of(16);
+        all_cases.extend(cases.into_iter().map(|case| case.with_matmul().with_fp8(uses_fp8)));
     }
-
-    cases.into_iter().map(CheckCase::with_matmul).collect()
+    all_cases
 }

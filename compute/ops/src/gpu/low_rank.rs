@@ -1,125 +1,184 @@
-//! LoRA on a GPU. Each update runs as two dense layers, and its output is added before the
-//! activation.
+//! LoRA on a GPU. The factors of a layer's updates are joined into two matrices, so that one thin
+//! product serves all of them. Their result is the addend of the frozen weight's product, in the
+//! forward and in the backward pass.
 
 use std::ops::Range;
 
 use burn::backend::flex::FlexTensor;
 use burn::tensor::Tensor;
-use cuda::{Argument, Gpu};
+use cuda::Gpu;
 
 use super::dropout::GpuDropout;
 use super::linear::{
-    ActivationInput, SOURCE, activation_backward, apply_activation, launch_strips, take_columns,
+    ActivationInput, activation_backward, apply_activation, put_columns, take_columns,
 };
-use super::{CheckCase, GpuValues, to_compute_values, wrap_tensor};
-use crate::fused::{FusedOp, apply_op, op_input};
-use crate::linear::{Activation, linear};
-use crate::low_rank::{LoraPair, LoraUpdate};
+use super::product::{MatmulOperand, matmul_f32, matmul_plus};
+use super::{
+    CheckCase, GpuValues, PACK_LEN, add_values, to_compute_values, to_gpu_values, wrap_tensor,
+};
+use crate::fused::FusedOp;
+use crate::linear::Activation;
+use crate::low_rank::{LoraLinear, LoraPair};
 use crate::mode::{Mode, StepKey};
 
-/// Adds the LoRA updates for `x` to the dense layer's `sums`, then applies the activation.
-pub(crate) fn apply_lora_updates(
-    gpu: Gpu,
-    x: Tensor<2>,
-    mut sums: Tensor<2>,
-    activation: Activation,
-    pairs: Vec<LoraPair>,
-) -> Tensor<2> {
-    let shape = sums.dims();
-    for LoraPair { factors: [a, b], update: LoraUpdate { columns, scale, mask } } in pairs {
-        let x = match mask {
-            Some(mask) => apply_op(GpuDropout { gpu, mask }, [op_input(x.clone())]),
-            None => x.clone(),
-        };
-        let delta = linear(
-            linear(x, a, None, Activation::None, crate::Stack::SINGLE),
-            b,
-            None,
-            Activation::None,
-            crate::Stack::SINGLE,
-        );
-        sums =
-            apply_op(AddColumns { gpu, shape, columns, scale }, [op_input(sums), op_input(delta)]);
-    }
-
-    match activation {
-        Activation::None => sums,
-        _ => apply_op(ActivationOp { gpu, shape, activation }, [op_input(sums)]),
-    }
-}
-
-/// Adds a multiple of the second matrix to some columns of the first.
 #[derive(Clone, Debug)]
-struct AddColumns {
-    gpu: Gpu,
-    shape: [usize; 2],
-    columns: Range<usize>,
-    scale: f32,
-}
-
-impl FusedOp<2> for AddColumns {
-    type Saved = ();
-
-    fn forward(&self, inputs: &[FlexTensor; 2], _save_for_backward: bool) -> (FlexTensor, ()) {
-        let Self { gpu, shape: [rows, stride], scale, .. } = *self;
-        let [sums, delta] = inputs.each_ref().map(|input| to_compute_values(gpu, input));
-        let first_column = self.columns.start;
-        let width = self.columns.len();
-
-        let out = GpuValues::uninit(gpu, rows * stride);
-        let kernels = out.kernels(&SOURCE, &[stride, first_column, width]);
-        let arguments: [&dyn Argument; 6] = [&out, &sums, &delta, &first_column, &width, &scale];
-        launch_strips(kernels, "add_columns", self.shape, &arguments);
-        (wrap_tensor(&self.shape, out), ())
-    }
-
-    fn backward(&self, (): (), gradient: FlexTensor, _: [bool; 2]) -> [Option<FlexTensor>; 2] {
-        let Self { gpu, shape: [rows, stride], scale, .. } = *self;
-        let first_column = self.columns.start;
-        let width = self.columns.len();
-        let upstream = to_compute_values(gpu, &gradient);
-        let out = take_columns(&upstream, [stride, first_column, width], scale);
-        [Some(wrap_tensor(&self.shape, upstream)), Some(wrap_tensor(&[rows, width], out))]
-    }
+pub(crate) struct GpuLora {
+    pub gpu: Gpu,
+    pub layer: LoraLinear,
+    /// The rows, inputs and outputs.
+    pub sizes: [usize; 3],
 }
 
 #[derive(Clone, Debug)]
-struct ActivationOp {
-    gpu: Gpu,
-    shape: [usize; 2],
-    activation: Activation,
+pub(crate) struct GpuLoraState {
+    groups: Vec<UpdateGroup>,
+    activation_input: Option<ActivationInput>,
+    /// The gradients of each update's two factors, set by [`FusedOp::prepare_backward`].
+    factor_gradients: Vec<GpuValues>,
 }
 
-impl FusedOp<1> for ActivationOp {
-    type Saved = GpuValues;
+/// Updates that read the same input: all of them, unless each has its own dropout.
+#[derive(Clone, Debug)]
+struct UpdateGroup {
+    /// Each update's index, and its columns of `a`, which are its rows of `b`.
+    members: Vec<(usize, Range<usize>)>,
+    /// The sum of the ranks, padded for the tensor cores.
+    rank: usize,
+    dropout: Option<GpuDropout>,
+    x: MatmulOperand,
+    /// `[inputs, rank]`.
+    a: MatmulOperand,
+    /// `[rank, outputs]`, scaled, with zeros in the columns that an update does not change.
+    b: MatmulOperand,
+    /// `x · a` in the forward pass, and its gradient in the backward pass.
+    low_rank: MatmulOperand,
+}
 
-    fn forward(
+impl GpuLora {
+    fn frozen_weight(&self) -> MatmulOperand {
+        let values = self.layer.weight.values().gpu_values().cloned();
+        MatmulOperand::new(values.expect("the weight is on the GPU"), self.sizes[2])
+    }
+
+    /// Joins the factors of some updates, and multiplies `x` by the first ones.
+    fn build_group(
         &self,
-        [sums]: &[FlexTensor; 1],
-        _save_for_backward: bool,
-    ) -> (FlexTensor, GpuValues) {
-        let sums = to_compute_values(self.gpu, sums);
-        let rows = self.shape[0];
-        let out = apply_activation(&sums, self.shape, &None, self.activation);
-        (wrap_tensor(&[rows, out.len() / rows], out), sums)
+        x: &FlexTensor,
+        factors: &[[FlexTensor; 2]],
+        updates: Range<usize>,
+    ) -> UpdateGroup {
+        let Self { gpu, sizes: [_, inputs, outputs], ref layer } = *self;
+        let dropout = layer.updates[updates.start].mask.map(|mask| GpuDropout { gpu, mask });
+        let x = dropout.as_ref().map_or_else(|| x.clone(), |dropout| dropout.apply_mask(x));
+        let x = MatmulOperand::new(to_gpu_values(gpu, &x), inputs);
+
+        let mut end = 0;
+        let members = Vec::from_iter(updates.map(|index| {
+            let start = end;
+            end += factors[index][0].layout().shape()[0] / inputs;
+            (index, start..end)
+        }));
+        let rank = end.next_multiple_of(PACK_LEN);
+        let [a, b] = [inputs, outputs].map(|len| GpuValues::zeros(gpu, rank * len));
+        for (index, ranks) in &members {
+            let [own_a, own_b] = factors[*index].each_ref().map(|it| to_compute_values(gpu, it));
+            let update = &layer.updates[*index];
+            put_columns(&a, &own_a, [rank, ranks.start, ranks.len()], 1.0);
+            let rows = b.view(ranks.start * outputs..ranks.end * outputs);
+            let columns = [outputs, update.columns.start, update.columns.len()];
+            put_columns(&rows, &own_b, columns, update.scale);
+        }
+
+        let [a, b] = [MatmulOperand::new(a, rank), MatmulOperand::new(b, outputs)];
+        let low_rank = MatmulOperand::new(matmul_plus(&x, &a, None, None), rank);
+        UpdateGroup { members, rank, dropout, x, a, b, low_rank }
+    }
+
+    /// Returns the gradient of `x`, given that of the sums.
+    fn input_gradient(&self, groups: &[UpdateGroup], upstream: &MatmulOperand) -> GpuValues {
+        let through_group = |UpdateGroup { dropout, a, low_rank, .. }: &UpdateGroup| {
+            let gradient = matmul_plus(low_rank, &a.clone().transposed(), None, None);
+            let Some(dropout) = dropout else { return gradient };
+            to_gpu_values(self.gpu, &dropout.apply_mask(&wrap_tensor(&self.sizes[..2], gradient)))
+        };
+        let through_updates = groups.iter().map(through_group).reduce(add_values);
+        matmul_plus(upstream, &self.frozen_weight().transposed(), through_updates, None)
+    }
+}
+
+/// The inputs are `x` and two factors for each update.
+impl<const N: usize> FusedOp<N> for GpuLora {
+    type Saved = GpuLoraState;
+
+    fn forward(&self, inputs: &[FlexTensor; N], _: bool) -> (FlexTensor, GpuLoraState) {
+        let Self { gpu, sizes: [rows, input_width, outputs], ref layer } = *self;
+        let (factors, _) = inputs[1..].as_chunks();
+        let has_dropout = layer.updates.iter().any(|update| update.mask.is_some());
+        let group_len = if has_dropout { 1 } else { factors.len() };
+        let groups = Vec::from_iter(
+            (0..factors.len())
+                .step_by(group_len)
+                .map(|first| self.build_group(&inputs[0], factors, first..first + group_len)),
+        );
+
+        let updates = groups
+            .iter()
+            .fold(None, |sum, group| Some(matmul_plus(&group.low_rank, &group.b, sum, None)));
+        let x = MatmulOperand::new(to_gpu_values(gpu, &inputs[0]), input_width);
+        let bias = layer.bias.clone().map(|bias| bias.into_gpu_buffer(gpu).into());
+        let sums = matmul_plus(&x, &self.frozen_weight(), updates, bias);
+        let out = apply_activation(&sums, [rows, outputs], &None, layer.activation);
+
+        let activation_input = ActivationInput::saved(sums, None, layer.activation);
+        let saved = GpuLoraState { groups, activation_input, factor_gradients: Vec::new() };
+        (wrap_tensor(&[rows, out.len() / rows], out), saved)
+    }
+
+    fn prepare_backward(&mut self, saved: &mut GpuLoraState, gradient: &mut FlexTensor) {
+        let [rows, _, outputs] = self.sizes;
+        let upstream = to_compute_values(self.gpu, gradient);
+        let (d_sums, _) =
+            activation_backward(upstream, [rows, outputs], saved.activation_input.take(), false);
+        *gradient = wrap_tensor(&[rows, outputs], d_sums.clone());
+        let d_sums = MatmulOperand::new(d_sums, outputs);
+
+        for UpdateGroup { members, rank, x, b, low_rank, .. } in &mut saved.groups {
+            let d_b = GpuValues::from(matmul_f32(&low_rank.clone().transposed(), &d_sums));
+            let d_low_rank = matmul_plus(&d_sums, &b.clone().transposed(), None, None);
+            *low_rank = MatmulOperand::new(d_low_rank, *rank);
+            let d_a = GpuValues::from(matmul_f32(&x.clone().transposed(), low_rank));
+
+            for (index, ranks) in members {
+                let update = &self.layer.updates[*index];
+                let d_rows = d_b.view(ranks.start * outputs..ranks.end * outputs);
+                let columns = [outputs, update.columns.start, update.columns.len()];
+                saved.factor_gradients.extend([
+                    take_columns(&d_a, [*rank, ranks.start, ranks.len()], 1.0),
+                    take_columns(&d_rows, columns, update.scale),
+                ]);
+            }
+        }
     }
 
     fn backward(
         &self,
-        sums: GpuValues,
-        gradient: FlexTensor,
-        _: [bool; 1],
-    ) -> [Option<FlexTensor>; 1] {
-        let Self { gpu, shape, activation } = *self;
-        let activation_input = Some(ActivationInput { sums, bias: None, activation });
-        let (out, _) = activation_backward(
-            to_compute_values(gpu, &gradient),
-            shape,
-            activation_input,
-            // There is no bias.
-            false,
-        );
-        [Some(wrap_tensor(&self.shape, out))]
+        saved: GpuLoraState,
+        d_sums: FlexTensor,
+        needs_gradient: [bool; N],
+    ) -> [Option<FlexTensor>; N] {
+        let [rows, inputs, outputs] = self.sizes;
+        std::array::from_fn(|input| {
+            needs_gradient[input].then(|| match input.checked_sub(1) {
+                None => {
+                    let d_sums = MatmulOperand::new(to_gpu_values(self.gpu, &d_sums), outputs);
+                    wrap_tensor(&[rows, inputs], self.input_gradient(&saved.groups, &d_sums))
+                }
+                Some(factor) => {
+                    let gradient = saved.factor_gradients[factor].clone();
+                    wrap_tensor(&[gradient.len()], gradient)
+                }
+            })
+        })
     }
 }
 

@@ -12,6 +12,7 @@ pub(crate) mod dropout;
 pub(crate) mod embedding;
 mod fast_attention;
 mod flat;
+mod fp8;
 pub(crate) mod group_norm;
 pub(crate) mod linear;
 pub mod loading;

@@ -70,17 +70,38 @@ pub(super) fn matmul(
     stride: usize,
 ) -> GpuValues {
     let out = left.values.uninit_like(left.shape()[0] * stride);
-    match &out {
+    matmul_in_kind([left, right], &out, false, bias);
+    out
+}
+
+/// Returns `sum + left · right + bias` in the operands' type. `sum` is overwritten.
+pub(super) fn matmul_plus(
+    left: &MatmulOperand,
+    right: &MatmulOperand,
+    sum: Option<GpuValues>,
+    bias: Option<GpuValues>,
+) -> GpuValues {
+    let Some(sum) = sum else { return matmul(left, right, bias, right.shape()[1]) };
+    matmul_in_kind([left, right], &sum, true, bias);
+    sum
+}
+
+fn matmul_in_kind(
+    [left, right]: [&MatmulOperand; 2],
+    out: &GpuValues,
+    accumulate: bool,
+    bias: Option<GpuValues>,
+) {
+    match out {
         GpuValues::Bf16(out) => {
-            let bias = bias.map(GpuValues::into_bf16);
-            matmul_with(left, right, out, Epilogue { bias, ..Epilogue::NONE });
+            let (addend, bias) = (accumulate.then(|| out.clone()), bias.map(GpuValues::into_bf16));
+            matmul_with(left, right, out, Epilogue { addend, bias });
         }
         GpuValues::F32(out) | GpuValues::F32WithBf16Copy(out, _) => {
-            let bias = bias.map(GpuValues::into_f32);
-            matmul_with(left, right, out, Epilogue { bias, ..Epilogue::NONE });
+            let (addend, bias) = (accumulate.then(|| out.clone()), bias.map(GpuValues::into_f32));
+            matmul_with(left, right, out, Epilogue { addend, bias });
         }
     }
-    out
 }
 
 /// Computes `out = left · right`, or `out += left · right` if `accumulate` is set.

@@ -7,7 +7,7 @@ use cuda::{Gpu, Source};
 
 use super::{
     attention, convolution, cross_entropy, cudnn_attention, dropout, embedding, fast_attention,
-    flat, group_norm, linear, loading, norm, optimizer, pooling, rotary, sums,
+    flat, fp8, group_norm, linear, loading, norm, optimizer, pooling, rotary, sums,
 };
 
 /// Returns every version of every CUDA source file. Those that compile slowly come first.
@@ -29,6 +29,7 @@ pub fn sources() -> Vec<&'static Source> {
         &pooling::SOURCE,
         &loading::SOURCE,
         &sums::SOURCE,
+        &fp8::SOURCE,
         &fast_attention::SOURCE,
     ];
     versions.into_iter().flatten().chain(others).collect()

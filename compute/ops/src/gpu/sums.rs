@@ -3,7 +3,7 @@
 use burn::backend::flex::FlexTensor;
 use cuda::{Buffer, Gpu, Grid, Source};
 
-use super::linear::{self, activation_backward, apply_activation, launch_strips};
+use super::linear::{activation_backward, add_branch, apply_activation};
 use super::{CheckCase, to_compute_values, to_f32_buffer, to_gpu_values, wrap_tensor};
 use crate::fused::FusedOp;
 use crate::linear::Activation;
@@ -63,10 +63,7 @@ impl<const N: usize> FusedOp<N> for AddResidual {
             "the branch and the bias match the shape of `x`"
         );
 
-        let out = gpu.alloc_uninit::<f32>(x.len());
-        let kernels = branch.kernels(&linear::SOURCE, &[columns]);
-        launch_strips(kernels, "add_branch", self.shape, &[&out, &x, &branch, &bias]);
-        (wrap_tensor(&self.shape, out), ())
+        (wrap_tensor(&self.shape, add_branch(&x, &branch, &bias, self.shape)), ())
     }
 
     fn backward(

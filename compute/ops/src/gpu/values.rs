@@ -83,9 +83,9 @@ pub(crate) enum GpuValues {
     F32WithBf16Copy(Buffer, Buffer<bf16>),
 }
 
-/// Returns whether the GPU's compute precision is bf16.
+/// Returns whether the GPU's compute precision is bf16. With FP8 it is, outside the products.
 pub(crate) fn computes_in_bf16(gpu: Gpu) -> bool {
-    gpu.precision() == Precision::Bf16
+    matches!(gpu.precision(), Precision::Bf16 | Precision::Fp8)
 }
 
 impl From<Buffer> for GpuValues {
@@ -108,6 +108,11 @@ impl GpuValues {
         } else {
             Self::F32(gpu.alloc_uninit(len))
         }
+    }
+
+    /// Allocates zeros in the GPU's compute precision.
+    pub(crate) fn zeros(gpu: Gpu, len: usize) -> Self {
+        if computes_in_bf16(gpu) { Self::Bf16(gpu.zeros(len)) } else { Self::F32(gpu.zeros(len)) }
     }
 
     /// Allocates an uninitialised buffer with the same element type as `self`.

@@ -10,7 +10,7 @@ fn every_gpu_kernel_matches_the_cpu() {
     let name_filter = std::env::var("COHORT_TEST_CASE").unwrap_or_default();
     let mut failures = Vec::new();
 
-    for precision in [Precision::F32, Precision::Tf32, Precision::Bf16] {
+    for precision in [Precision::F32, Precision::Tf32, Precision::Bf16, Precision::Fp8] {
         gpu.set_precision(precision);
         for case in check_cases()
             .iter()

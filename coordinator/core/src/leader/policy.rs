@@ -6,7 +6,7 @@ mod command;
 use std::collections::BTreeSet;
 
 use api::ids::Name;
-use api::job::{DeviceKind, GradientPrecision};
+use api::job::{DeviceKind, GradientPrecision, Precision};
 use api::protocol::events::ModelArtifact;
 use api::protocol::session::{Assignment, ExitCause, ServeAssignment};
 use api::records::{GenerationFailure, JobStatus, Phase, Placement, ProcessMode, ReplicasSpec};
@@ -137,6 +137,9 @@ impl Workload {
                 CommandSpec::EXPLAINER_LEVEL
             }
             WorkloadSpec::Replicas(_) => self.status.model.as_ref().map_or(0, ModelArtifact::level),
+            WorkloadSpec::Job(spec) if spec.resources.precision == Precision::Fp8 => {
+                CommandSpec::FP8_LEVEL
+            }
             WorkloadSpec::Job(spec)
                 if spec.parallel.gradient_precision == GradientPrecision::Bf16 =>
             {

@@ -12,7 +12,7 @@ use std::ops::Range;
 
 use algorithms::{ParamTable, TransformerSizes};
 use api::JobSpec;
-use api::job::{GradientPrecision, ParallelConfig, Precision};
+use api::job::{GradientPrecision, ParallelConfig};
 use collective::Protocol;
 use planner::{LaneRounds, PipelineLayout, ShardedStep};
 
@@ -141,7 +141,7 @@ impl Mesh {
         let Some(sizes) = sizes else { return self };
 
         self.rounds = self.sharded_step(spec, sizes).rounds();
-        self.gathers_bf16 = self.shard_count > 1 && spec.resources.precision == Precision::Bf16;
+        self.gathers_bf16 = self.shard_count > 1 && spec.resources.precision.uses_bf16();
         self
     }
 
