@@ -245,7 +245,7 @@ impl PythonEngine {
 
         let dialect = dialect
             .map(|it| if model.continues_prompt { it } else { it.without_prompt_in_output() });
-        let max_jobs = (context.config.queue_max + context.config.batch_max.max(1)) as usize;
+        let max_jobs = context.config.request_limit();
         Ok(Self { model, adapters, dialect, channel, max_jobs })
     }
 

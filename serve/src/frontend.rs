@@ -59,8 +59,7 @@ impl Frontend {
         let listener = TcpListener::bind(listen).await.map_err(listen_error)?;
         let address = listener.local_addr().map_err(listen_error)?;
 
-        let max_requests = config.queue_max + config.batch_max.max(1);
-        let max_connections = max_requests as usize + EXTRA_CONNECTIONS;
+        let max_connections = config.request_limit() + EXTRA_CONNECTIONS;
         let limits = ConnectionLimits::new(max_connections, config.drain_timeout.0);
 
         let example_recorder = Arc::default();

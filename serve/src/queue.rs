@@ -88,7 +88,7 @@ impl QueueOptions {
     /// Derives the options. A learner (a built-in algorithm for tables, sentences or time series)
     /// handles one whole body at a time, so its batch size is 1.
     pub fn from_config(config: &ServeSection, is_learner: bool) -> Self {
-        let max_batch_size = if is_learner { 1 } else { config.batch_max.max(1) as usize };
+        let max_batch_size = if is_learner { 1 } else { config.batch_limit(ServeSection::BATCH) };
         Self { max_batch_size, config: config.clone() }
     }
 }

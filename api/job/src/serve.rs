@@ -12,7 +12,7 @@ use crate::units::{ByteSize, TimeSpan};
 pub struct ServeSection {
     /// Address of `cluster serve`.
     pub listen: SocketAddr,
-    /// Maximum number of requests in a batch.
+    /// Maximum number of requests in a batch. 0 means 32, or 256 for a language model on a GPU.
     pub batch_max: u32,
     /// Maximum time that a request waits for its batch to fill.
     pub batch_wait: TimeSpan,
@@ -33,11 +33,29 @@ pub struct ServeSection {
     pub threads: u32,
 }
 
+impl ServeSection {
+    /// The default batch size.
+    pub const BATCH: u32 = 32;
+    /// The same for a language model on a GPU, where a step takes about as long for one sequence as
+    /// for a hundred.
+    pub const GPU_GENERATION_BATCH: u32 = 256;
+
+    /// Returns `batch_max`, or `default` if it is not set.
+    pub fn batch_limit(&self, default: u32) -> usize {
+        (if self.batch_max == 0 { default } else { self.batch_max }) as usize
+    }
+
+    /// Returns how many requests may be running or waiting, whatever the model.
+    pub fn request_limit(&self) -> usize {
+        self.queue_max as usize + self.batch_limit(Self::GPU_GENERATION_BATCH)
+    }
+}
+
 impl Default for ServeSection {
     fn default() -> Self {
         Self {
             listen: SocketAddr::from(([127, 0, 0, 1], 8080)),
-            batch_max: 32,
+            batch_max: 0,
             batch_wait: TimeSpan::millis(2),
             queue_max: 256,
             body_max: ByteSize(8 << 20),

@@ -1,5 +1,9 @@
 //! The interface between the scheduler and a model: one forward step over a batch of sequences.
 
+use crate::sampling::{Draw, DrawError};
+
+/// The prompt tokens per step, unless a backend computes them much faster than a CPU.
+pub(crate) const DEFAULT_PREFILL_ROWS: usize = 192;
 /// Number of tokens per KV cache page.
 pub const PAGE_TOKENS: usize = 16;
 
@@ -38,6 +42,16 @@ pub struct CacheBudget {
     pub recommended_bytes: usize,
 }
 
+/// What a step gives for one token.
+#[derive(Debug)]
+pub struct Prediction<'a> {
+    /// The logit of each vocabulary token, which the caller may modify. Empty if the backend has
+    /// drawn the token, unless [`Draw::keeps_logits`] is set.
+    pub logits: &'a mut [f32],
+    /// The next token, if the backend has drawn it.
+    pub drawn_token: Option<Result<u32, DrawError>>,
+}
+
 /// A language model with its KV cache.
 pub trait Backend: Send {
     /// Returns the number of logits per token.
@@ -62,6 +76,11 @@ pub trait Backend: Send {
         None
     }
 
+    /// Returns how many prompt tokens a step should have at most.
+    fn prefill_rows(&self) -> usize {
+        DEFAULT_PREFILL_ROWS
+    }
+
     /// Runs a forward pass and returns the requested logits, ordered by chunk and then by token. A
     /// chunk may read a page that another chunk fills in the same step, but no two chunks may write
     /// the same page.
@@ -69,4 +88,16 @@ pub trait Backend: Send {
     /// # Panics
     /// If a token, position, page or adapter is out of range.
     fn step(&mut self, chunks: &[SequenceChunk<'_>]) -> &mut [f32];
+
+    /// Like [`Self::step`], but a GPU also draws the next tokens, so that their logits need not
+    /// reach the host. Given a chunk's index, `plan_draw` describes the draw for its last token.
+    fn predict(
+        &mut self,
+        chunks: &[SequenceChunk<'_>],
+        _plan_draw: &dyn Fn(usize) -> Option<Draw>,
+    ) -> Vec<Prediction<'_>> {
+        let vocab_size = self.vocab_size();
+        let rows = self.step(chunks).chunks_exact_mut(vocab_size);
+        rows.map(|logits| Prediction { logits, drawn_token: None }).collect()
+    }
 }

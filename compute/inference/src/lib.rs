@@ -22,7 +22,7 @@ mod sampling;
 mod scheduler;
 
 pub use attention::HeadLayout;
-pub use backend::{Backend, CacheBudget, PAGE_TOKENS, SequenceChunk};
+pub use backend::{Backend, CacheBudget, PAGE_TOKENS, Prediction, SequenceChunk};
 pub use bytes::SharedBytes;
 pub use format::{EncodeError, WeightFormat};
 pub(crate) use matrix::with_best_simd;
@@ -30,7 +30,7 @@ pub use matrix::{Matrix, MatrixError, multiply};
 pub use model::{Dense, Layer, LoraPair, Model, PositionEncoding};
 pub use pool::ThreadPool;
 pub use rowwise::{Activation, Norm};
-pub use sampling::{Sampler, SamplingParams, all_finite, log_sum_exp, top_tokens};
+pub use sampling::{Draw, DrawError, Sampler, SamplingParams, all_finite, log_sum_exp, top_tokens};
 pub use scheduler::{
     LogitRow, Scheduler, SchedulerLimits, SchedulerLoad, SequenceId, SequenceRequest,
 };

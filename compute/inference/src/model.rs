@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use crate::attention::HeadLayout;
 use crate::rowwise::{Activation, Norm, add_scaled};
-use crate::{Matrix, SequenceChunk};
+use crate::{Matrix, SequenceChunk, WeightFormat};
 
 /// A GPT-2, Llama, Qwen2 or Qwen3 model. A list of matrices acts as a single matrix with
 /// concatenated outputs.
@@ -81,6 +81,11 @@ pub struct LoraPair {
 }
 
 impl Model {
+    pub(crate) fn has_f32_weights(&self) -> bool {
+        let mut matrices = self.layers.iter().flat_map(|layer| &layer.qkv.matrices);
+        matrices.all(|matrix| matrix.format() == WeightFormat::F32)
+    }
+
     /// Writes each token's embedding to a row of `hidden_state`. With RoPE, also writes its
     /// position's cosines and sines to `angles`.
     pub(crate) fn embed(

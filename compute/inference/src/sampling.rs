@@ -26,6 +26,58 @@ pub struct SamplingParams {
     pub logit_bias: Vec<(u32, f32)>,
 }
 
+/// Everything but the logits that decides a token, for a backend that samples itself.
+#[derive(Clone, Debug)]
+pub struct Draw {
+    /// Whether the caller also needs the logits, as they were before any edit.
+    pub keeps_logits: bool,
+    /// Only this many leading tokens can be drawn.
+    pub(crate) vocab_size: usize,
+    pub(crate) edits: Vec<LogitEdit>,
+    pub(crate) temperature: f32,
+    pub(crate) top_k: usize,
+    pub(crate) top_p: f64,
+    pub(crate) min_p: f64,
+    pub(crate) uniform: f64,
+}
+
+/// Why no token was drawn.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum DrawError {
+    /// A logit is infinite or NaN.
+    #[error("the model's arithmetic overflows on this text")]
+    Overflow,
+    /// Every token is ruled out.
+    #[error("no valid next token: `min_tokens` or the response format rules out every token")]
+    NoValidToken,
+}
+
+/// The bias and the penalties of one token.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct LogitEdit {
+    pub token: u32,
+    pub bias: f32,
+    /// Moves the logit away from the top, whatever its sign.
+    pub factor: f32,
+    pub penalty: f32,
+}
+
+impl Default for SamplingParams {
+    /// Samples from the model's own distribution.
+    fn default() -> Self {
+        Self {
+            temperature: 1.0,
+            top_k: usize::MAX,
+            top_p: 1.0,
+            min_p: 0.0,
+            repetition_penalty: 1.0,
+            presence_penalty: 0.0,
+            frequency_penalty: 0.0,
+            logit_bias: Vec::new(),
+        }
+    }
+}
+
 /// Samples the tokens of one completion.
 #[derive(Debug)]
 pub struct Sampler {
@@ -44,25 +96,51 @@ impl Sampler {
     /// Resets the sampler as if it had generated only `completion`.
     pub fn rewind(&mut self, prompt: &[u32], completion: &[u32]) {
         *self = Self::new(self.params.clone(), prompt);
-        completion.iter().for_each(|token| *self.token_counts.entry(*token).or_default() += 1);
+        completion.iter().for_each(|token| self.record(*token));
     }
 
-    /// Applies the bias and the penalties.
-    pub fn apply_penalties(&self, logits: &mut [f32]) {
+    /// Applies the bias and the penalties, and rules out the `banned` tokens.
+    pub fn apply_penalties(&self, logits: &mut [f32], banned: &[u32]) {
+        for LogitEdit { token, bias, factor, penalty } in self.edits(logits.len(), banned) {
+            let logit = logits[token as usize] + bias;
+            logits[token as usize] =
+                (if logit < 0.0 { logit * factor } else { logit / factor }) - penalty;
+        }
+    }
+
+    /// Returns at most one edit for each of the first `vocab_size` tokens.
+    fn edits(&self, vocab_size: usize, banned: &[u32]) -> Vec<LogitEdit> {
         let SamplingParams { repetition_penalty, presence_penalty, frequency_penalty, .. } =
             self.params;
-        for &(token, bias) in &self.params.logit_bias {
-            logits[token as usize] += bias;
+        let penalize = |(&token, &count): (&u32, &u32)| {
+            let penalty = presence_penalty + frequency_penalty * f64::from(count);
+            let penalty = if count > 0 { penalty as f32 } else { 0.0 };
+            (token, LogitEdit { token, bias: 0.0, factor: repetition_penalty as f32, penalty })
+        };
+        let mut edits = BTreeMap::new();
+        if [repetition_penalty, presence_penalty, frequency_penalty] != [1.0, 0.0, 0.0] {
+            edits = self.token_counts.iter().map(penalize).collect();
         }
 
-        let factor = repetition_penalty as f32;
-        for (&token, &count) in &self.token_counts {
-            let Some(logit) = logits.get_mut(token as usize) else { continue };
-            *logit = if *logit < 0.0 { *logit * factor } else { *logit / factor };
-            if count > 0 {
-                *logit -= (presence_penalty + frequency_penalty * f64::from(count)) as f32;
-            }
+        let bans = banned.iter().map(|token| (*token, f32::NEG_INFINITY));
+        for (token, bias) in self.params.logit_bias.iter().copied().chain(bans) {
+            let unchanged = LogitEdit { token, bias: 0.0, factor: 1.0, penalty: 0.0 };
+            edits.entry(token).or_insert(unchanged).bias += bias;
         }
+        edits.into_values().filter(|edit| (edit.token as usize) < vocab_size).collect()
+    }
+
+    /// Describes what [`Self::apply_penalties`] and [`Self::sample`] would do with `vocab_size`
+    /// logits. Pass the token that is drawn to [`Self::record`].
+    pub fn plan_draw(&self, vocab_size: usize, banned: &[u32], uniform: f64) -> Draw {
+        let SamplingParams { temperature, top_k, top_p, min_p, .. } = self.params;
+        let edits = self.edits(vocab_size, banned);
+        Draw { keeps_logits: false, vocab_size, edits, temperature, top_k, top_p, min_p, uniform }
+    }
+
+    /// Counts a token of the completion, for the penalties.
+    pub fn record(&mut self, token: u32) {
+        *self.token_counts.entry(token).or_default() += 1;
     }
 
     /// Samples the next token, given a `uniform` random number in (0, 1]. Never picks a token whose
@@ -76,7 +154,7 @@ impl Sampler {
         } else {
             self.draw(logits, top_token, uniform).unwrap_or(top_token)
         };
-        *self.token_counts.entry(token).or_default() += 1;
+        self.record(token);
         Some(token)
     }
 
@@ -264,17 +342,6 @@ fn exp(x: f64) -> f64 {
 mod tests {
     use super::*;
 
-    const DEFAULT_PARAMS: SamplingParams = SamplingParams {
-        temperature: 1.0,
-        top_k: usize::MAX,
-        top_p: 1.0,
-        min_p: 0.0,
-        repetition_penalty: 1.0,
-        presence_penalty: 0.0,
-        frequency_penalty: 0.0,
-        logit_bias: Vec::new(),
-    };
-
     /// Samples by the textbook definition. Without `min_p`, earlier Cohort releases pick the same
     /// token.
     fn sample_by_sorting(logits: &[f32], params: &SamplingParams, uniform: f64) -> u32 {
@@ -320,7 +387,7 @@ mod tests {
                 top_k: pick(&[1.0, 2.0, 40.0, 300.0, 1e9, 1e9]) as usize,
                 top_p: pick(&[0.0, 0.31, 0.9071, 0.99913, 1.0, 1.0]),
                 min_p: pick(&[0.0, 0.0, 0.05, 1.0]),
-                ..DEFAULT_PARAMS
+                ..SamplingParams::default()
             };
 
             // `levels` is the number of distinct logit values. With few levels, many logits are
@@ -344,7 +411,10 @@ mod tests {
             );
         }
 
-        assert_eq!(Sampler::new(DEFAULT_PARAMS, &[]).sample(&[f32::NEG_INFINITY; 3], 0.5), None);
+        assert_eq!(
+            Sampler::new(SamplingParams::default(), &[]).sample(&[f32::NEG_INFINITY; 3], 0.5),
+            None
+        );
     }
 
     #[test]
@@ -355,7 +425,7 @@ mod tests {
             frequency_penalty: 1.0,
             logit_bias: vec![(0, 2.0)],
             temperature: 0.0,
-            ..DEFAULT_PARAMS
+            ..SamplingParams::default()
         };
         let mut sampler = Sampler::new(params, &[0, 1]);
         for _ in 0..3 {
@@ -363,7 +433,7 @@ mod tests {
         }
 
         let mut logits = [4.0, -4.0, 4.0, 4.0];
-        sampler.apply_penalties(&mut logits);
+        sampler.apply_penalties(&mut logits, &[]);
         assert_eq!(logits, [3.0, -8.0, -1.5, 4.0]);
     }
 

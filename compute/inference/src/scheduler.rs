@@ -15,11 +15,9 @@ use std::time::Instant;
 
 use crate::backend::{Backend, PAGE_TOKENS, SequenceChunk};
 use crate::pages::PageAllocator;
+use crate::sampling::{Draw, DrawError};
 use sequence::Sequence;
 
-/// Limit on the prompt tokens per step. It is halved while any sequence is decoding, because that
-/// sequence waits for the whole step to get its next token.
-const MAX_PREFILL_ROWS: usize = 192;
 /// A prompt with more than this many tokens remaining leaves half of the prefill budget to the
 /// prompts behind it.
 const LONG_PROMPT_TOKENS: usize = 1024;
@@ -62,8 +60,10 @@ pub struct SequenceRequest {
 pub struct LogitRow<'a> {
     /// The sequence.
     pub id: SequenceId,
-    /// The logit of each vocabulary token. The caller may modify them.
+    /// See [`Prediction::logits`](crate::Prediction::logits).
     pub logits: &'a mut [f32],
+    /// The next token, if the backend has drawn it.
+    pub drawn_token: Option<Result<u32, DrawError>>,
     /// The position of the token.
     pub position: usize,
     /// The next token, if it is still part of the prompt.
@@ -221,24 +221,29 @@ impl Scheduler {
     /// Runs one step and returns its number of sequences. `choose_token` is called once for each of
     /// a sequence's rows, in order, and returns the next token or `None` to finish the sequence. A
     /// sequence that outgrows the context window continues with the window's last half.
+    /// `plan_draw` lets the backend [draw](Backend::predict) a sequence's next token.
     pub fn step(
         &mut self,
         backend: &mut dyn Backend,
+        plan_draw: &dyn Fn(SequenceId) -> Option<Draw>,
         choose_token: &mut dyn FnMut(LogitRow<'_>) -> Option<u32>,
     ) -> usize {
-        let token_counts = self.plan_step();
-        let scheduled_sequences =
-            self.running.iter().zip(&token_counts).filter(|(_, count)| **count > 0);
+        let token_counts = self.plan_step(backend.prefill_rows());
+        let counts = token_counts.iter().copied();
+        let scheduled = Vec::from_iter(self.running.iter().zip(counts).filter(|it| it.1 > 0));
         let chunks: Vec<SequenceChunk<'_>> =
-            scheduled_sequences.map(|(sequence, count)| sequence.next_chunk(*count)).collect();
+            scheduled.iter().map(|(sequence, count)| sequence.next_chunk(*count)).collect();
         let batch_size = chunks.len();
         if batch_size == 0 {
             return 0;
         }
 
-        let vocab_size = backend.vocab_size();
+        let plan_chunk_draw = |chunk: usize| {
+            let (sequence, count) = scheduled[chunk];
+            (count == sequence.pending_tokens()).then(|| plan_draw(sequence.id))?
+        };
         let context_length = backend.context_length();
-        let mut rows = backend.step(&chunks).chunks_exact_mut(vocab_size);
+        let mut rows = backend.predict(&chunks, &plan_chunk_draw).into_iter();
         let sequences = self.running.iter_mut().zip(token_counts);
         let continue_flags: Vec<bool> = sequences
             .map(|(sequence, count)| sequence.consume_logits(count, &mut rows, choose_token))
@@ -258,9 +263,10 @@ impl Scheduler {
 
     /// Admits sequences and allocates their pages. Returns how many tokens each running sequence
     /// computes.
-    fn plan_step(&mut self) -> Vec<usize> {
+    fn plan_step(&mut self, prefill_rows: usize) -> Vec<usize> {
+        // A decoding sequence waits for the whole step to get its next token.
         let is_decoding = self.running.iter().any(|sequence| sequence.pending_tokens() == 1);
-        let mut prefill_budget = if is_decoding { MAX_PREFILL_ROWS / 2 } else { MAX_PREFILL_ROWS };
+        let mut prefill_budget = if is_decoding { prefill_rows / 2 } else { prefill_rows };
         let mut scoring_budget = MAX_SCORED_ROWS;
         let mut token_counts = Vec::new();
 

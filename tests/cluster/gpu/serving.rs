@@ -73,8 +73,8 @@ fn text_and_image_predictions_match_the_cpu() {
     let response = predict(&dir, "tiny", &PROMPT_ARGS);
     assert_eq!(response, predict(&dir, "tiny:1", &PROMPT_ARGS));
     assert_eq!(response["tokens"], 12, "{response}");
-    assert_eq!(count_calls("download") - calls_before[0], 12, "only the logits of each token");
-    assert_eq!(count_calls("upload") - calls_before[1], 12, "only the plan of each step");
+    assert_eq!(count_calls("download") - calls_before[0], 12, "only each token");
+    assert_eq!(count_calls("upload") - calls_before[1], 24, "only each step's plan and its draw");
 
     // Recreate the endpoint instead of updating it. An update tests the new model with the last
     // request, and the image model would reject that text request.
@@ -154,11 +154,12 @@ fn weights_keep_their_format_and_sequences_share_batches_and_cache_pages() {
         )
         .expect_code(0);
         let (_server, address) = start_server(folder, weight_format, &[]);
-        let calls_before = ["download", "serve_product_few", "serve_product"].map(count_calls);
+        let product = if weight_format == "bf16" { "product" } else { "serve_product_few" };
+        let calls_before = ["serve_sample", product, "serve_product"].map(count_calls);
         let (status, batched_response) = request_completions(&address, &prompts);
         assert_eq!(status, 200, "{batched_response}");
-        assert_eq!(count_calls("download") - calls_before[0], 4, "all texts are in each step");
-        assert!(count_calls("serve_product_few") > calls_before[1], "tensor cores multiply");
+        assert_eq!(count_calls("serve_sample") - calls_before[0], 4, "all texts are in each step");
+        assert!(count_calls(product) > calls_before[1], "tensor cores multiply");
         assert_eq!(count_calls("serve_product"), calls_before[2], "and nothing else does");
 
         for (index, prompt) in prompts.chunks(1).enumerate() {

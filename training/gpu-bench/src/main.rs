@@ -1,7 +1,8 @@
-//! `gpu-bench`, a developer's program that checks, times and profiles the GPU kernels and a whole
-//! training step. It needs no cluster and no data. See `docs/reference/gpu.md`.
+//! `gpu-bench`, a developer's program that checks, times and profiles the GPU kernels, a whole
+//! training step and generation. It needs no cluster and no data. See `docs/reference/gpu.md`.
 
 mod profile;
+mod serve;
 mod step;
 
 use std::error::Error;
@@ -14,6 +15,7 @@ use cuda::{Gpu, Libraries, Precision};
 use serde_json::json;
 
 use crate::profile::Profile;
+use crate::serve::ServeOptions;
 use crate::step::{StepOptions, Training};
 
 /// The jobs whose kernels `time` reports.
@@ -44,8 +46,10 @@ enum Command {
     },
     /// Time each kernel in one microbatch of each standard model.
     Time,
-    /// Time training steps in bf16, on random tokens.
+    /// Time training steps in bf16 or FP8, on random tokens.
     Step(StepOptions),
+    /// Time generation with a Llama of random weights in bf16, without a server.
+    Serve(ServeOptions),
 }
 
 fn main() -> ExitCode {
@@ -61,7 +65,8 @@ fn main() -> ExitCode {
 
 fn run(Arguments { command, kernels, json }: &Arguments) -> Outcome {
     if let Some(folder) = kernels {
-        let embedded = Vec::from_iter(ops::gpu::sources().iter().map(|it| it.file_name()));
+        let sources = ops::gpu::sources().into_iter().chain(inference::gpu::sources());
+        let embedded = Vec::from_iter(sources.map(|it| it.file_name()));
         cuda::override_sources(folder, &embedded)
             .map_err(|error| format!("--kernels {}: {error}", folder.display()))?;
     }
@@ -70,6 +75,7 @@ fn run(Arguments { command, kernels, json }: &Arguments) -> Outcome {
     match command {
         Command::Check { filter } => check(gpu, filter, *json),
         Command::Step(options) => time_steps(gpu, options, *json),
+        Command::Serve(options) => serve::time_generation(gpu, options, *json),
         Command::Time => STANDARD_STEPS.into_iter().try_for_each(|words| {
             let words = ["step"].into_iter().chain(words.split(' ')).chain(["--profile"]);
             time_steps(gpu, &StepOptions::parse_from(words), *json)
@@ -86,7 +92,7 @@ fn check(gpu: Gpu, filter: &str, as_json: bool) -> Outcome {
 
     let mut failures = Vec::new();
     let mut case_count = 0;
-    for precision in [Precision::F32, Precision::Tf32, Precision::Bf16] {
+    for precision in [Precision::F32, Precision::Tf32, Precision::Bf16, Precision::Fp8] {
         if gpu.properties().check_precision(precision).is_err() {
             continue;
         }
@@ -99,6 +105,11 @@ fn check(gpu: Gpu, filter: &str, as_json: bool) -> Outcome {
                 failures.push(format!("{} in {precision:?}: {result:?}", case.name));
             }
         }
+    }
+    for format in inference::gpu::CHECKED_FORMATS.into_iter().filter(|_| filter.is_empty()) {
+        case_count += 1;
+        let error = inference::gpu::check_format(gpu, format).err();
+        failures.extend(error.map(|error| format!("serving in {format}: {error}")));
     }
     failures.extend(gpu.rejected_kernels().iter().map(ToString::to_string));
 
@@ -115,8 +126,9 @@ fn check(gpu: Gpu, filter: &str, as_json: bool) -> Outcome {
 
 fn time_steps(gpu: Gpu, options: &StepOptions, as_json: bool) -> Outcome {
     let started_at = Instant::now();
-    gpu.properties().check_precision(Precision::Bf16)?;
-    gpu.set_precision(Precision::Bf16);
+    let precision = if options.fp8 { Precision::Fp8 } else { Precision::Bf16 };
+    gpu.properties().check_precision(precision)?;
+    gpu.set_precision(precision);
     ops::gpu::load_kernels(gpu)?;
     gpu.rejected_kernels().iter().for_each(|kernel| eprintln!("warning: {kernel}"));
     let kernel_seconds = started_at.elapsed().as_secs_f64();

@@ -20,7 +20,7 @@ use ops::{Device, FlatBuffer, Mode, Sequences, StepKey, UpdateFormula};
 use crate::Outcome;
 
 /// The weights repeat this many random numbers. It is prime, so that no two rows are equal.
-const NOISE_LEN: usize = 1_000_003;
+pub const NOISE_LEN: usize = 1_000_003;
 /// The elements per block of the gradient's norm, as in the trainer.
 const NORM_BLOCK: usize = 4096;
 
@@ -40,6 +40,9 @@ pub struct StepOptions {
     /// Cut the sequences into documents of about this length, which do not attend to each other.
     #[arg(long, value_name = "LENGTH")]
     documents: Option<NonZeroUsize>,
+    /// Multiply the layers' matrices in FP8.
+    #[arg(long)]
+    pub fp8: bool,
     /// The number of timed steps.
     #[arg(long, default_value = "7")]
     pub steps: NonZeroUsize,
@@ -89,7 +92,7 @@ impl ModelShape {
     }
 }
 
-fn parse_batch(text: &str) -> Result<[NonZeroUsize; 2], &'static str> {
+pub fn parse_batch(text: &str) -> Result<[NonZeroUsize; 2], &'static str> {
     let numbers = text.split_once('x').and_then(|(a, b)| Some([a.parse().ok()?, b.parse().ok()?]));
     numbers.ok_or("expected two positive numbers, such as 64x1024")
 }
@@ -110,6 +113,7 @@ impl fmt::Display for StepOptions {
             "{} {batch}x{length} --lanes {lanes} --microbatch {microbatch}",
             model.get_name()
         )?;
+        f.write_str(if self.fp8 { " --fp8" } else { "" })?;
         self.documents.map_or(Ok(()), |length| write!(f, " --documents {length}"))
     }
 }

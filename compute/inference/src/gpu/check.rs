@@ -1,10 +1,11 @@
 //! GPU self-test: checks with a small model that logits match the CPU's and do not depend on
 //! batching.
 
-use cuda::Gpu;
+use cuda::{Gpu, Source};
 
+use super::backend::GpuBackend;
 use crate::random_model::{RandomModelSpec, VOCAB_SIZE};
-use crate::{Backend, HeadLayout, PAGE_TOKENS, SequenceChunk, WeightFormat};
+use crate::{Backend, HeadLayout, Model, PAGE_TOKENS, SequenceChunk, WeightFormat};
 
 /// A representative of each family of weight formats.
 pub const CHECKED_FORMATS: [WeightFormat; 5] = [
@@ -38,18 +39,37 @@ pub enum FormatCheckError {
 /// # Errors
 /// If batched logits are not bit-identical, or the difference from the CPU exceeds the tolerance.
 pub fn check_format(gpu: Gpu, format: WeightFormat) -> Result<f32, FormatCheckError> {
-    let heads = HeadLayout { query_heads: 4, kv_heads: 2, head_dim: 16 };
+    // Heads of 128 and 64 features use the attention kernels for tensor cores.
+    let head_dim = match format {
+        WeightFormat::Bf16 => 128,
+        WeightFormat::Q8_0 => 64,
+        _ => 16,
+    };
+    let heads = HeadLayout { query_heads: 4, kv_heads: 2, head_dim };
     let model_spec = RandomModelSpec {
         width: format.block_layout().0.max(64),
         ..RandomModelSpec::new(format, heads)
     };
-    // The last argument is the token count of the longest sequence.
-    compare_with_cpu(gpu, model_spec, if format.is_quantised() { 40 } else { 140 })
+    let length = if format.is_quantised() { 40 } else { 140 };
+    compare_with_cpu(|model| model.into_gpu_backend(gpu), model_spec, length)
+}
+
+/// Runs the check with the attention kernels in `source`.
+pub(super) fn verify_fast_attention(
+    gpu: Gpu,
+    head_dim: usize,
+    source: &'static Source,
+) -> Result<(), String> {
+    let heads = HeadLayout { query_heads: 4, kv_heads: 2, head_dim };
+    let upload = |model| Box::new(GpuBackend::new(gpu, model, Some(source))) as Box<dyn Backend>;
+    // At this length, short chunks see two spans of keys.
+    let result = compare_with_cpu(upload, RandomModelSpec::new(WeightFormat::Bf16, heads), 430);
+    result.map(drop).map_err(|error| error.to_string())
 }
 
 /// Runs the check. `length` is the token count of the longest sequence, and must be at least 35.
 fn compare_with_cpu(
-    gpu: Gpu,
+    upload: impl FnOnce(Model) -> Box<dyn Backend>,
     model_spec: RandomModelSpec,
     length: usize,
 ) -> Result<f32, FormatCheckError> {
@@ -88,7 +108,7 @@ fn compare_with_cpu(
         })
     };
 
-    let mut backend = model_spec.build().into_gpu_backend(gpu);
+    let mut backend = upload(model_spec.build());
     let gpu_logits = run_unbatched(&mut *backend);
     // Widen the weights to f32, because with quantised weights the CPU rounds activations to 8
     // bits.
@@ -163,12 +183,16 @@ mod tests {
             (WeightFormat::F32, [1, 1, 136], 16, false),
             (WeightFormat::Bf16, [3, 1, 10], 42, false),
             (WeightFormat::Bf16, [2, 2, 16], 32, true),
+            (WeightFormat::Bf16, [2, 2, 64], 32, true),
+            (WeightFormat::Q8_0, [7, 1, 128], 32, false),
         ] {
             let heads = HeadLayout { query_heads, kv_heads, head_dim };
             let model_spec =
                 RandomModelSpec { width, is_gpt, ..RandomModelSpec::new(format, heads) };
-            assert_eq!(compare_with_cpu(gpu, model_spec, 37).err(), None, "{model_spec:?}");
+            let result = compare_with_cpu(|model| model.into_gpu_backend(gpu), model_spec, 37);
+            assert_eq!(result.err(), None, "{model_spec:?}");
         }
+        assert_eq!(gpu.rejected_kernels(), []);
     }
 
     #[test]
@@ -180,7 +204,7 @@ mod tests {
         // Attention splits the keys over at most 16 thread blocks, which read spans of 128 keys.
         // 2200 tokens need more than 16 spans.
         compare_with_cpu(
-            cuda::testing::mock_gpu(),
+            |model| model.into_gpu_backend(cuda::testing::mock_gpu()),
             RandomModelSpec { width: 16, ..model_spec },
             2200,
         )

@@ -9,9 +9,9 @@ constexpr int PAGE = 16;
 // the length of the text, so that the order of a query's sums depends only on its position.
 constexpr int TILE = 8, SPAN = 128, SHARES = 16;
 
-// The input of a product: in f32 for the plain kernel, and in bf16 for tensor cores.
+// The input of a product: in f32 for the plain kernel, and in bf16 for tensor cores. `out` is null if no product needs it.
 INLINE void put(float* out, bf16* near, i64 at, float x) {
-    out[at] = x;
+    if (out) out[at] = x;
     near[at] = x;
 }
 
@@ -32,56 +32,82 @@ INLINE int padded(int size) { return (size + 7) / 8 * 8; }
 // `head` counts those of all layers.
 INLINE Eight<real>* in_page(u64 page, int head, int size) { return (Eight<real>*)page + (i64)head * (2 * PAGE / 8) * padded(size); }
 
-// A row after a norm, if it has a weight. The whole block makes it.
-struct Normed {
+// A row after a norm, if it has a weight. The whole block makes it, or one warp.
+template <bool IS_WARP> struct Normed {
     const float *x, *weight, *bias;
     float mean = 0, factor = 1;
 
     __device__ __forceinline__ Normed(const float* x, const float* weight, const float* bias, float epsilon, int width)
         : x(x), weight(weight), bias(bias) {
         if (!weight) return;
-        float sum = 0, squares = 0;
-        if (bias) {
-            for (int i = threadIdx.x; i < width; i += blockDim.x) sum += x[i];
-            mean = over_block(sum, Sum()) / width;
-        }
-        for (int i = threadIdx.x; i < width; i += blockDim.x) squares += (x[i] - mean) * (x[i] - mean);
-        factor = 1 / sqrtf(over_block(squares, Sum()) / width + epsilon);
+        const int threads = IS_WARP ? 32 : blockDim.x, own = threadIdx.x % threads;
+        auto average = [&](bool squares) {
+            float sum = 0;
+            auto load = [&](int turn) { return x[own + turn * threads]; };
+            in_batches<4>(0, (width - own + threads - 1) / threads, load, [&](int, float value) { sum += squares ? (value - mean) * (value - mean) : value; });
+            return (IS_WARP ? over_warp(sum, Sum()) : over_block(sum, Sum())) / width;
+        };
+        if (bias) mean = average(false);
+        factor = 1 / sqrtf(average(true) + epsilon);
     }
 
     __device__ __forceinline__ float operator[](int i) const { return weight ? (x[i] - mean) * factor * weight[i] + (bias ? bias[i] : 0) : x[i]; }
 };
 
+// A block for each row. It adds the position's row of `table`, or writes its cosines and sines to `angles`.
+KERNEL serve_position(float* state, float* angles, const float* __restrict__ table, const unsigned* places, int width, int size) {
+    const unsigned position = places[2 * blockIdx.x + 1];
+    for (int i = threadIdx.x; i < (angles ? size / 2 : width); i += blockDim.x) {
+        if (angles) {
+            // As on the CPU, the angle is rounded to f32.
+            const double half_turns = (double)(table[i] * (float)position) * 0.318309886183790672;
+            angles[(i64)blockIdx.x * size + i] = (float)cospi(half_turns);
+            angles[(i64)blockIdx.x * size + size / 2 + i] = (float)sinpi(half_turns);
+        } else {
+            state[(i64)blockIdx.x * width + i] += table[(i64)position * width + i];
+        }
+    }
+}
+
 // A block for each row, or for each of those that are `chosen`.
 KERNEL serve_norm(float* __restrict__ out, bf16* __restrict__ near, const float* __restrict__ state, const unsigned* chosen,
                   const float* __restrict__ weight, const float* __restrict__ bias, float epsilon, int width) {
-    Normed row(state + (i64)(chosen ? chosen[blockIdx.x] : blockIdx.x) * width, weight, bias, epsilon, width);
-    for (int i = threadIdx.x; i < width; i += blockDim.x) put(out, near, (i64)blockIdx.x * width + i, row[i]);
+    const Normed<false> row(state + (i64)(chosen ? chosen[blockIdx.x] : blockIdx.x) * width, weight, bias, epsilon, width);
+    auto load = [&](int turn) { return row[threadIdx.x + turn * blockDim.x]; };
+    in_batches<4>(0, (width - threadIdx.x + blockDim.x - 1) / blockDim.x, load, [&](int turn, float y) {
+        put(out, near, (i64)blockIdx.x * width + threadIdx.x + turn * blockDim.x, y);
+    });
 }
 
-// A block for each row and each head of `packed`. Keys and values go to their page. `queries` gets those of each head of
+// A warp for each row and each head of `packed`. Keys and values go to their page. `queries` gets those of each head of
 // keys together, row by row.
-KERNEL serve_remember(float* queries, const float* packed, const u64* pages, const unsigned* places, const float* angles,
-                      const float* query_weight, const float* query_bias, float query_epsilon, const float* key_weight,
-                      const float* key_bias, float key_epsilon, int layer, int keys, int group, int size) {
-    int row = blockIdx.x, head = blockIdx.y, key = head - keys * group, half = size / 2;
-    bool is_query = key < 0, is_value = key >= keys;
-    Normed x(packed + ((i64)row * gridDim.y + head) * size, is_query ? query_weight : is_value ? nullptr : key_weight,
-             is_query ? query_bias : key_bias, is_query ? query_epsilon : key_epsilon, size);
-    unsigned position = places[2 * row + 1], slot = position % PAGE;
-    for (int i = threadIdx.x; i < padded(size); i += blockDim.x) {
-        float y = i < size ? x[i] : 0;
-        if (angles && !is_value && i < size) {
-            const float* angle = angles + (i64)row * size + i % half;
-            y = y * angle[0] + (i < half ? -x[i + half] : x[i - half]) * angle[half];
-        }
-        if (is_query) {
-            queries[(((i64)(head / group) * gridDim.x + row) * group + head % group) * padded(size) + i] = y * (1 / sqrtf((float)size));
-        } else {
-            real* to = (real*)in_page(pages[places[2 * row] + position / PAGE], layer * keys + key % keys, size);
-            to[is_value ? (PAGE + slot / 8 * 8) * padded(size) + 8 * i + slot % 8 : (i / 8 * PAGE + slot) * 8 + i % 8] = y;
-        }
-    }
+KERNEL serve_remember(float* __restrict__ queries, const float* __restrict__ packed, const u64* pages, const unsigned* places,
+                      const float* __restrict__ angles, const float* query_weight, const float* query_bias, float query_epsilon,
+                      const float* key_weight, const float* key_bias, float key_epsilon, int layer, int keys, int group, int size) {
+    const int row = blockIdx.x, heads = keys * (group + 2), head = (blockIdx.y * blockDim.x + threadIdx.x) / 32, lane = threadIdx.x % 32;
+    if (head >= heads) return;
+    const int key = head - keys * group, half = size / 2;
+    const bool is_query = key < 0, is_value = key >= keys;
+    const Normed<true> x(packed + ((i64)row * heads + head) * size, is_query ? query_weight : is_value ? nullptr : key_weight,
+                         is_query ? query_bias : key_bias, is_query ? query_epsilon : key_epsilon, size);
+    const unsigned position = places[2 * row + 1], slot = position % PAGE;
+    real* cached = is_query ? nullptr : (real*)in_page(pages[places[2 * row] + position / PAGE], layer * keys + key % keys, size);
+    if (is_query) queries += (((i64)(head / group) * gridDim.x + row) * group + head % group) * padded(size);
+    const float query_scale = 1 / sqrtf((float)size);
+
+    auto load = [&](int turn) {
+        const int i = 32 * turn + lane;
+        if (i >= size || !angles || is_value) return i < size ? x[i] : 0.0f;
+        const float* angle = angles + (i64)row * size + (i < half ? i : i - half);
+        return x[i] * angle[0] + (i < half ? -1.0f : 1.0f) * x[i < half ? i + half : i - half] * angle[half];
+    };
+    in_batches<4>(0, (padded(size) - lane + 31) / 32, load, [&](int turn, float y) {
+        const int i = 32 * turn + lane;
+        if (is_query) queries[i] = y * query_scale;
+        // Attention hides a later token with a weight of 0, so its value must be finite. A NaN still spreads through its key.
+        else if (is_value) cached[(PAGE + slot / 8 * 8) * padded(size) + 8 * i + slot % 8] = fminf(fmaxf(y, -3e38f), 3e38f);
+        else cached[(i / 8 * PAGE + slot) * 8 + i % 8] = y;
+    });
 }
 
 // Blocks of SPAN threads: along x the tiles, each with its first query and their number; along y the heads of keys; along z
@@ -155,7 +181,7 @@ KERNEL serve_attend(float* __restrict__ partial, const float* __restrict__ queri
 #pragma unroll
             for (int j = 0; j < TILE; j++) {
                 if (j >= count) break;
-                // A weight of 0 could not hide a later token, whose value may be NaN.
+                // A weight of 0 could not hide a slot that is still unwritten, and may hold NaN.
                 int visible = seen[j] - start - at;
 #pragma unroll
                 for (int n = 0; n < AHEAD; n++) {
@@ -197,12 +223,26 @@ KERNEL serve_merge(float* __restrict__ out, bf16* __restrict__ near, const float
     }
 }
 
-// GELU, or SwiGLU if it `is_gated`.
-KERNEL serve_activate(float* __restrict__ out, bf16* __restrict__ near, const float* __restrict__ raised, int is_gated, int width,
-                      i64 count) {
+// GELU, or SwiGLU if it `is_gated`. A row of blocks for each row, and four columns for each thread.
+KERNEL serve_activate(float* __restrict__ out, bf16* __restrict__ near, const float* __restrict__ raised, int is_gated, int width) {
+    const int first = blockIdx.y * 4 * blockDim.x + threadIdx.x, threads = blockDim.x;
+    raised += (i64)blockIdx.x * width * (1 + is_gated) + first;
+    auto load = [&](int turn) { return make_float2(raised[turn * threads], is_gated ? raised[turn * threads + width] : 1.0f); };
+    in_batches<4>(0, min(4, (width - first + threads - 1) / threads), load, [&](int turn, float2 in) {
+        const float x = in.x, exponent = is_gated ? -x : -1.595769f * (x + 0.044715f * x * x * x);
+        put(out, near, (i64)blockIdx.x * width + first + turn * threads, x * in.y * fast_reciprocal(1 + fast_exp(exponent)));
+    });
+}
+
+// Fills rows of `width` with the same made-up numbers, whose sums round.
+KERNEL serve_probe(bf16* out, int width, i64 count) {
     EACH(i, count) {
-        const float* from = raised + i + (is_gated ? i / width * width : 0);
-        float x = *from, y = is_gated ? x * from[width] : x;
-        put(out, near, i, y / (1 + expf(is_gated ? -x : -1.595769f * (x + 0.044715f * x * x * x))));
+        const unsigned column = (unsigned)(i % width), bits = column * column * 2654435761u + column * 40503u;
+        out[i] = ((int)(bits >> 16) - 32768) * exp2f(-15.0f - (float)(bits >> 8 & 7));
     }
+}
+
+// Sets `differs` unless each row of `actual` has the bits of `expected`.
+KERNEL serve_compare(unsigned* differs, const unsigned* __restrict__ actual, const unsigned* __restrict__ expected, int width, i64 count) {
+    EACH(i, count) if (actual[i] != expected[i % width]) *differs = 1;
 }

@@ -4,68 +4,33 @@
 use std::ops::Range;
 
 use cuda::{Buffer, Gpu, Grid, Source};
+use half::bf16;
 
-use super::plan::{KEYS_PER_SPAN, StepPlan};
+use super::attention::Attention;
+use super::cublas::{CublasProducts, padded_rows};
+use super::plan::StepPlan;
 use super::product::{ActivationRows, GpuWeights, MatmulOutput};
-use crate::{
-    Activation, Backend, CacheBudget, HeadLayout, Model, PAGE_TOKENS, SequenceChunk, WeightFormat,
-};
+use crate::{Activation, HeadLayout, Model, PAGE_TOKENS, PositionEncoding};
 
 /// The layer kernels for an f32 and a bf16 KV cache.
 pub(super) static SOURCES: [Source; 2] =
     [cuda::source!("layer.cu", float), cuda::source!("layer.cu", bf16)];
 
-/// GPU memory withheld from the cache for a step's activations.
-const ACTIVATION_RESERVE_BYTES: usize = 512 << 20;
-
-impl Model {
-    /// Uploads the model to a GPU, with an empty cache. The cache uses bf16, or f32 for f32
-    /// weights. GPU failures unwind, both here and in each step: see [`cuda::catch`].
-    pub fn into_gpu_backend(mut self, gpu: Gpu) -> Box<dyn Backend> {
-        let mut matrices = self.layers.iter().flat_map(|layer| &layer.qkv.matrices);
-        let is_f32 = matrices.all(|matrix| matrix.format() == WeightFormat::F32);
-        let (source, kv_element_bytes) = if is_f32 { (&SOURCES[0], 4) } else { (&SOURCES[1], 2) };
-        gpu.load(source).unwrap_or_else(|error| error.raise());
-
-        let (free_bytes, _) = gpu.memory_info();
-        let layers = self.layers.drain(..).map(|layer| GpuLayer::upload(gpu, &layer)).collect();
-        let lm_head = GpuWeights::upload(gpu, &std::mem::take(&mut self.lm_head));
-        let final_norm = GpuNorm::upload(gpu, &self.final_norm);
-
-        Box::new(GpuBackend {
-            gpu,
-            source,
-            model: self,
-            layers,
-            norm: final_norm,
-            lm_head,
-            kv_element_bytes,
-            weight_bytes: free_bytes.saturating_sub(gpu.memory_info().0),
-            peak_available_bytes: 0,
-            page_count: 0,
-            cache: Vec::new(),
-            logits: Vec::new(),
-        })
-    }
-}
-
-struct GpuBackend {
+/// A model's weights on a GPU.
+pub(super) struct GpuNetwork {
     gpu: Gpu,
     source: &'static Source,
-    /// The host-side model. Its layers and LM head have been moved to the GPU.
-    model: Model,
+    pub(super) attention: Attention,
+    cublas: CublasProducts,
+    activation: Activation,
+    kv_element_bytes: usize,
+    token_embeddings: GpuWeights,
+    /// The learned embeddings of the positions, or else the rotary frequencies.
+    position_table: Buffer,
+    is_rotary: bool,
     layers: Vec<GpuLayer>,
     norm: GpuNorm,
-    lm_head: GpuWeights,
-    kv_element_bytes: usize,
-    weight_bytes: usize,
-    /// The most memory that has been available to the cache. Memory freed by this process stays in
-    /// its pool, and so remains usable.
-    peak_available_bytes: usize,
-    page_count: usize,
-    /// Cache pages, allocated up to the highest index used so far.
-    cache: Vec<Buffer<u8>>,
-    logits: Vec<f32>,
+    lm_head: GpuDense,
 }
 
 struct GpuLayer {
@@ -88,10 +53,17 @@ struct GpuNorm {
 }
 
 struct GpuDense {
-    weights: GpuWeights,
+    inputs: usize,
+    outputs: usize,
+    weights: DenseWeights,
     bias: Option<Buffer>,
     /// The LoRA matrices of each adapter.
     adapters: Vec<Vec<GpuLoraPair>>,
+}
+
+enum DenseWeights {
+    Panels(GpuWeights),
+    Cublas(cuda::Matrix<bf16>),
 }
 
 struct GpuLoraPair {
@@ -102,9 +74,9 @@ struct GpuLoraPair {
 }
 
 impl GpuLayer {
-    fn upload(gpu: Gpu, layer: &crate::Layer) -> Self {
+    fn upload(gpu: Gpu, cublas: &CublasProducts, layer: &crate::Layer) -> Self {
         let upload_norm = |it| GpuNorm::upload(gpu, it);
-        let upload_dense = |it| GpuDense::upload(gpu, it);
+        let upload_dense = |it| GpuDense::upload(gpu, cublas, it);
         Self {
             attention_norm: upload_norm(&layer.attention_norm),
             qkv: upload_dense(&layer.qkv),
@@ -130,7 +102,15 @@ impl GpuNorm {
 }
 
 impl GpuDense {
-    fn upload(gpu: Gpu, dense: &crate::Dense) -> Self {
+    /// Creates a layer without a bias or adapters.
+    fn new(cublas: &CublasProducts, panels: GpuWeights) -> Self {
+        let GpuWeights { inputs, outputs, .. } = panels;
+        let matrix = panels.to_bf16_matrix().filter(|matrix| cublas.accepts(matrix));
+        let weights = matrix.map_or(DenseWeights::Panels(panels), DenseWeights::Cublas);
+        Self { inputs, outputs, weights, bias: None, adapters: Vec::new() }
+    }
+
+    fn upload(gpu: Gpu, cublas: &CublasProducts, dense: &crate::Dense) -> Self {
         let upload_pair = |pair: &crate::LoraPair| GpuLoraPair {
             columns: pair.columns.clone(),
             a: GpuWeights::upload(gpu, &pair.a),
@@ -139,43 +119,20 @@ impl GpuDense {
         };
 
         Self {
-            weights: GpuWeights::upload(gpu, &dense.matrices),
             bias: dense.bias.as_deref().map(|bias| gpu.upload(bias)),
             adapters: dense
                 .adapters
                 .iter()
                 .map(|lora_pairs| lora_pairs.iter().map(upload_pair).collect())
                 .collect(),
+            ..Self::new(cublas, GpuWeights::upload(gpu, &dense.matrices))
         }
     }
 
-    /// Writes the outputs to `out`, or adds them to it if `accumulate` is set.
-    fn apply(&self, plan: &StepPlan, rows: &ActivationRows, out: &Buffer, accumulate: bool) {
-        let GpuWeights { inputs, outputs: stride, .. } = self.weights;
-        let bias = self.bias.as_ref();
-        self.weights.multiply(rows, &MatmulOutput { out, stride, bias, factor: 1.0, accumulate });
-
-        for (row_range, adapter) in &plan.adapter_ranges {
-            for GpuLoraPair { columns, a, b, scale } in &self.adapters[*adapter] {
-                let low_rank_values = out.gpu().alloc_uninit(row_range.len() * a.outputs);
-                a.multiply(
-                    &rows.slice_rows(row_range, inputs),
-                    &MatmulOutput::overwrite(&low_rank_values, a.outputs),
-                );
-                let out =
-                    &out.view(row_range.start * stride + columns.start..row_range.end * stride);
-                let target =
-                    MatmulOutput { out, stride, bias: None, factor: *scale, accumulate: true };
-                b.multiply(
-                    &ActivationRows {
-                        f32_values: low_rank_values,
-                        bf16_values: None,
-                        count: row_range.len(),
-                    },
-                    &target,
-                );
-            }
-        }
+    /// Returns whether a product reads its input in f32.
+    fn needs_f32(&self) -> bool {
+        !self.adapters.is_empty()
+            || matches!(&self.weights, DenseWeights::Panels(panels) if !panels.uses_tensor_cores())
     }
 }
 
@@ -185,33 +142,182 @@ struct StepScratch {
     inputs: ActivationRows,
     outputs: Buffer,
     queries: Buffer,
-    /// A sequence's keys are split across thread blocks. This holds the attention result of each
-    /// split, before the results are merged.
+    /// The results of the thread blocks that share a sequence's keys, before they are merged.
     partial_attention: Buffer,
+    /// The rotary position embedding of each row, if the model uses one.
+    angles: Option<Buffer>,
 }
 
-#[rustfmt::skip]
-impl GpuBackend {
+impl GpuNetwork {
+    /// Uploads a model. `fast_attention` has the attention kernels for tensor cores, if they apply.
+    pub(super) fn upload(gpu: Gpu, model: &Model, fast_attention: Option<&'static Source>) -> Self {
+        let is_f32 = model.has_f32_weights();
+        let (source, kv_element_bytes) = if is_f32 { (&SOURCES[0], 4) } else { (&SOURCES[1], 2) };
+        gpu.load(source).unwrap_or_else(|error| error.raise());
+
+        let cublas = CublasProducts::new(source);
+        let layers = model.layers.iter().map(|it| GpuLayer::upload(gpu, &cublas, it)).collect();
+        let lm_head = GpuWeights::upload(gpu, &model.lm_head);
+        let embeddings = &model.token_embeddings;
+        let token_embeddings = match &model.lm_head[..] {
+            [head] if head.panels().as_ptr() == embeddings.panels().as_ptr() => lm_head.clone(),
+            _ => GpuWeights::upload_without_tensor_cores(gpu, std::slice::from_ref(embeddings)),
+        };
+        let (PositionEncoding::Learned(table) | PositionEncoding::Rotary(table)) = &model.positions;
+
+        Self {
+            gpu,
+            source,
+            attention: Attention {
+                gpu,
+                heads: model.heads,
+                source: fast_attention.unwrap_or(source),
+                is_fast: fast_attention.is_some(),
+            },
+            activation: model.activation,
+            kv_element_bytes,
+            token_embeddings,
+            position_table: gpu.upload(table),
+            is_rotary: matches!(model.positions, PositionEncoding::Rotary(_)),
+            layers,
+            norm: GpuNorm::upload(gpu, &model.final_norm),
+            lm_head: GpuDense::new(&cublas, lm_head),
+            cublas,
+        }
+    }
+
+    pub(super) fn vocab_size(&self) -> usize {
+        self.lm_head.outputs
+    }
+
     /// Returns the size of a cache page for the given head dimension.
-    fn page_bytes_for(&self, head_dim: usize) -> usize {
-        self.layers.len() * self.model.heads.kv_heads * 2 * PAGE_TOKENS * head_dim * self.kv_element_bytes
+    pub(super) fn page_bytes(&self, head_dim: usize) -> usize {
+        let heads = self.layers.len() * self.attention.heads.kv_heads;
+        heads * 2 * PAGE_TOKENS * head_dim * self.kv_element_bytes
+    }
+
+    /// Returns an upper bound on the memory that a step needs for each of its tokens.
+    pub(super) fn row_bytes(&self) -> usize {
+        let [inputs, outputs] = self.max_widths();
+        size_of::<f32>() * (3 * inputs + outputs)
+    }
+
+    /// Returns whether prompts run through cuBLASLt and the fast attention.
+    pub(super) fn is_fast(&self) -> bool {
+        self.attention.is_fast
+            && self.dense_layers().all(|it| matches!(it.weights, DenseWeights::Cublas(_)))
+    }
+
+    fn dense_layers(&self) -> impl Iterator<Item = &GpuDense> {
+        self.layers.iter().flat_map(|it| [&it.qkv, &it.output, &it.up, &it.down])
+    }
+
+    /// Returns the most inputs and the most outputs of a layer's products.
+    fn max_widths(&self) -> [usize; 2] {
+        self.dense_layers().fold([0, 0], |[a, b], it| [a.max(it.inputs), b.max(it.outputs)])
     }
 
     fn allocate_scratch(&self, plan: &StepPlan) -> StepScratch {
         let gpu = self.gpu;
-        let rows = plan.rows;
-        let HeadLayout { query_heads, head_dim, .. } = self.model.heads;
-        let dense_layers = self.layers.iter().flat_map(|it| [&it.qkv, &it.output, &it.up, &it.down]);
-        let max_width = dense_layers.map(|it| it.weights.inputs.max(it.weights.outputs)).max().unwrap_or(0);
-        let f32_values = gpu.alloc_uninit(rows * max_width);
-        let bf16_values = Some(gpu.alloc_uninit(rows * max_width));
+        let rows = padded_rows(plan.rows);
+        let HeadLayout { query_heads, head_dim, .. } = self.attention.heads;
+        let [inputs, outputs] = self.max_widths();
+        let needs_f32 = self.dense_layers().chain([&self.lm_head]).any(GpuDense::needs_f32);
 
         StepScratch {
-            inputs: ActivationRows { f32_values, bf16_values, count: rows },
-            outputs: gpu.alloc_uninit(rows * max_width),
+            inputs: ActivationRows {
+                f32_values: needs_f32.then(|| gpu.alloc_uninit(rows * inputs)),
+                bf16_values: Some(gpu.alloc_uninit(rows * inputs)),
+                count: plan.rows,
+            },
+            outputs: gpu.alloc_uninit(rows * outputs),
             queries: gpu.alloc_uninit(rows * query_heads * head_dim.next_multiple_of(8)),
-            partial_attention: gpu.alloc_uninit(rows * query_heads * plan.kv_splits * (head_dim + 2)),
+            partial_attention: self.attention.allocate_partials(plan),
+            angles: self.is_rotary.then(|| gpu.alloc_uninit(rows * head_dim)),
         }
+    }
+
+    /// Writes a dense layer's outputs to `out`, or adds them to it if `accumulate` is set.
+    fn multiply(&self, dense: &GpuDense, rows: &ActivationRows, out: &Buffer, accumulate: bool) {
+        let bias = dense.bias.as_ref();
+        let target = MatmulOutput { out, stride: dense.outputs, bias, factor: 1.0, accumulate };
+        match &dense.weights {
+            DenseWeights::Panels(panels) => panels.multiply(rows, &target),
+            DenseWeights::Cublas(matrix) => {
+                let x = rows.bf16_values.as_ref().expect("a layer's input is rounded");
+                self.cublas.multiply(x, rows.count, matrix, &target);
+            }
+        }
+    }
+
+    /// Like [`Self::multiply`], with each row's adapter.
+    fn apply(
+        &self,
+        dense: &GpuDense,
+        plan: &StepPlan,
+        rows: &ActivationRows,
+        out: &Buffer,
+        accumulate: bool,
+    ) {
+        self.multiply(dense, rows, out, accumulate);
+
+        let stride = dense.outputs;
+        for (row_range, adapter) in &plan.adapter_ranges {
+            let own_rows = rows.slice_rows(row_range, dense.inputs);
+            for GpuLoraPair { columns, a, b, scale } in &dense.adapters[*adapter] {
+                let low_rank = self.gpu.alloc_uninit(own_rows.count * a.outputs);
+                a.multiply(&own_rows, &MatmulOutput::overwrite(&low_rank, a.outputs));
+                let low_rank =
+                    ActivationRows { f32_values: Some(low_rank), bf16_values: None, ..own_rows };
+                let out =
+                    &out.view(row_range.start * stride + columns.start..row_range.end * stride);
+                let target =
+                    MatmulOutput { out, stride, bias: None, factor: *scale, accumulate: true };
+                b.multiply(&low_rank, &target);
+            }
+        }
+    }
+
+    /// Enqueues a step, and returns its logits.
+    pub(super) fn forward(&self, plan: &StepPlan) -> Buffer {
+        let scratch = self.allocate_scratch(plan);
+        let StepScratch { inputs, outputs, queries, partial_attention, .. } = &scratch;
+        let hidden_state = &self.embed(plan, &scratch);
+
+        // `true` makes a dense layer add to the residual stream instead of overwriting its output.
+        for (index, layer) in self.layers.iter().enumerate() {
+            self.normalise(&layer.attention_norm, hidden_state, None, inputs);
+            self.apply(&layer.qkv, plan, inputs, outputs, false);
+            self.remember(index, plan, &scratch);
+            self.attention.run(index, plan, [queries, partial_attention], inputs);
+            self.apply(&layer.output, plan, inputs, hidden_state, true);
+            self.normalise(&layer.mlp_norm, hidden_state, None, inputs);
+            self.apply(&layer.up, plan, inputs, outputs, false);
+            self.activate(layer.down.inputs, &scratch);
+            self.apply(&layer.down, plan, inputs, hidden_state, true);
+        }
+
+        let final_rows = ActivationRows { count: plan.logit_rows.len(), ..scratch.inputs };
+        let logits = self.gpu.alloc_uninit(padded_rows(final_rows.count) * self.vocab_size());
+        if final_rows.count > 0 {
+            self.normalise(&self.norm, hidden_state, Some(plan.logit_rows.clone()), &final_rows);
+            self.multiply(&self.lm_head, &final_rows, &logits, false);
+        }
+        logits.view(0..final_rows.count * self.vocab_size())
+    }
+}
+
+#[rustfmt::skip]
+impl GpuNetwork {
+    /// Returns the residual stream with the embeddings, and fills `scratch.angles`.
+    fn embed(&self, plan: &StepPlan, scratch: &StepScratch) -> Buffer {
+        let width = self.lm_head.inputs;
+        let hidden_state = self.gpu.alloc_uninit(padded_rows(plan.rows) * width);
+        self.token_embeddings.look_up(&plan.tokens, &hidden_state);
+        self.gpu.launch(self.source, "serve_position", Grid::new(plan.rows, 64), &[
+            &hidden_state, &scratch.angles, &self.position_table, &plan.row_positions, &width, &self.attention.heads.head_dim,
+        ]);
+        hidden_state
     }
 
     fn normalise(&self, norm: &GpuNorm, hidden_state: &Buffer, selected_rows: Option<Buffer<u32>>, out: &ActivationRows) {
@@ -222,126 +328,24 @@ impl GpuBackend {
         ]);
     }
 
-    /// Computes attention from the queries, keys and values in `scratch.outputs` into
-    /// `scratch.inputs`.
-    fn attend(&self, layer: usize, plan: &StepPlan, scratch: &StepScratch) {
-        let Self { gpu, source, .. } = *self;
-        let StepPlan { rows, kv_splits, pages, row_positions, tiles, angles, .. } = plan;
-        let StepScratch { inputs, outputs, queries, partial_attention } = scratch;
-        let heads = self.model.heads;
+    /// Applies the head norms and the rotary embedding to `scratch.outputs`, and stores the keys
+    /// and values in the cache.
+    fn remember(&self, layer: usize, plan: &StepPlan, scratch: &StepScratch) {
+        const WARPS: usize = 4;
+        let HeadLayout { query_heads, kv_heads, head_dim } = self.attention.heads;
         let [query_norm, key_norm] = &self.layers[layer].head_norms;
-        let kv_heads = heads.kv_heads;
-        let group_size = heads.query_heads / heads.kv_heads;
-        let head_dim = heads.head_dim;
-        let threads = head_dim.next_multiple_of(32).min(128);
-        let grid_per_head = |heads| Grid { blocks: [*rows, heads, 1], threads };
-
-        // Apply the head norms and the rotary embedding, and store the keys and values in the
-        // cache.
-        gpu.launch(source, "serve_remember", grid_per_head(heads.query_heads + 2 * kv_heads), &[
-            queries, outputs, pages, row_positions, angles, &query_norm.weight, &query_norm.bias, &query_norm.epsilon,
-            &key_norm.weight, &key_norm.bias, &key_norm.epsilon, &layer, &kv_heads, &group_size, &head_dim,
-        ]);
-
-        // `tiles` holds two numbers per tile (a group of queries handled by one thread block).
-        let blocks = [tiles.len() / 2, kv_heads, kv_splits * head_dim.div_ceil(KEYS_PER_SPAN)];
-        gpu.launch(source, "serve_attend", Grid { blocks, threads: KEYS_PER_SPAN }, &[
-            partial_attention, queries, pages, row_positions, tiles, &layer, rows, &group_size, &head_dim, kv_splits,
-        ]);
-
-        gpu.launch(source, "serve_merge", grid_per_head(heads.query_heads), &[
-            &inputs.f32_values, &inputs.bf16_values, partial_attention, row_positions, &group_size, &head_dim, kv_splits,
+        let grid = Grid { blocks: [plan.rows, (query_heads + 2 * kv_heads).div_ceil(WARPS), 1], threads: 32 * WARPS };
+        self.gpu.launch(self.source, "serve_remember", grid, &[
+            &scratch.queries, &scratch.outputs, &plan.pages, &plan.row_positions, &scratch.angles,
+            &query_norm.weight, &query_norm.bias, &query_norm.epsilon, &key_norm.weight, &key_norm.bias, &key_norm.epsilon,
+            &layer, &kv_heads, &(query_heads / kv_heads), &head_dim,
         ]);
     }
 
     fn activate(&self, width: usize, StepScratch { inputs, outputs, .. }: &StepScratch) {
-        let is_gated = self.model.activation == Activation::SwiGlu;
-        let count = inputs.count * width;
-        self.gpu.launch(self.source, "serve_activate", Grid::new(count.div_ceil(256), 256), &[
-            &inputs.f32_values, &inputs.bf16_values, outputs, &is_gated, &width, &count,
-        ]);
-    }
-
-    fn forward(&self, plan: &StepPlan) -> Vec<f32> {
-        let scratch = self.allocate_scratch(plan);
-        let hidden_state = &plan.hidden_state;
-        let StepScratch { inputs, outputs, .. } = &scratch;
-
-        // `true` makes a dense layer add to the residual stream instead of overwriting its output.
-        for (index, layer) in self.layers.iter().enumerate() {
-            self.normalise(&layer.attention_norm, hidden_state, None, inputs);
-            layer.qkv.apply(plan, inputs, outputs, false);
-            self.attend(index, plan, &scratch);
-            layer.output.apply(plan, inputs, hidden_state, true);
-            self.normalise(&layer.mlp_norm, hidden_state, None, inputs);
-            layer.up.apply(plan, inputs, outputs, false);
-            self.activate(layer.down.weights.inputs, &scratch);
-            layer.down.apply(plan, inputs, hidden_state, true);
-        }
-
-        if plan.logit_rows.is_empty() {
-            // There are no logits to read, so wait explicitly. Otherwise the host would queue a
-            // whole prompt ahead of the GPU and delay new requests.
-            self.gpu.wait();
-            return Vec::new();
-        }
-
-        let final_rows = inputs.slice_rows(&(0..plan.logit_rows.len()), self.lm_head.inputs);
-        self.normalise(&self.norm, hidden_state, Some(plan.logit_rows.clone()), &final_rows);
-        let logits = self.gpu.alloc_uninit(final_rows.count * self.lm_head.outputs);
-        self.lm_head.multiply(&final_rows, &MatmulOutput::overwrite(&logits, self.lm_head.outputs));
-        logits.read()
-    }
-}
-
-impl Backend for GpuBackend {
-    fn vocab_size(&self) -> usize {
-        self.lm_head.outputs
-    }
-
-    fn context_length(&self) -> usize {
-        self.model.context_length
-    }
-
-    fn page_bytes(&self) -> usize {
-        self.page_bytes_for(self.model.heads.head_dim)
-    }
-
-    fn reserve_cache(&mut self, cache_bytes: usize, _: usize) {
-        self.cache.clear();
-        self.page_count = (cache_bytes / self.page_bytes()).max(1);
-    }
-
-    fn page_count(&self) -> usize {
-        self.page_count
-    }
-
-    fn cache_budget(&mut self) -> Option<CacheBudget> {
-        let free_bytes =
-            self.gpu.memory_info().0 + self.cache.iter().map(Buffer::len).sum::<usize>();
-        self.peak_available_bytes = self
-            .peak_available_bytes
-            .max(free_bytes - ACTIVATION_RESERVE_BYTES.min(free_bytes / 2));
-        let max_bytes = self.peak_available_bytes;
-        Some(CacheBudget {
-            max_bytes,
-            recommended_bytes: max_bytes.checked_sub(self.weight_bytes).unwrap_or(max_bytes) / 2,
-        })
-    }
-
-    fn step(&mut self, chunks: &[SequenceChunk<'_>]) -> &mut [f32] {
-        chunks.iter().for_each(|chunk| chunk.assert_valid(self));
-
-        // Move the cache into a local, so that it is freed if running out of GPU memory unwinds
-        // this function. The scheduler then discards its cached prefixes.
-        let mut cache = std::mem::take(&mut self.cache);
-        let highest_page = chunks.iter().flat_map(|chunk| chunk.pages).max();
-        let count = cache.len().max(highest_page.map_or(0, |&page| page as usize + 1));
-        let bytes = self.page_bytes_for(self.model.heads.head_dim.next_multiple_of(8));
-        cache.resize_with(count, || self.gpu.alloc_uninit(bytes));
-
-        self.logits = self.forward(&StepPlan::new(self.gpu, &self.model, chunks, &cache));
-        self.cache = cache;
-        &mut self.logits
+        let is_gated = self.activation == Activation::SwiGlu;
+        let threads = width.div_ceil(4).next_multiple_of(32).min(256);
+        let grid = Grid { blocks: [inputs.count, width.div_ceil(4 * threads), 1], threads };
+        self.gpu.launch(self.source, "serve_activate", grid, &[&inputs.f32_values, &inputs.bf16_values, outputs, &is_gated, &width]);
     }
 }

@@ -59,6 +59,21 @@ KERNEL serve_product(float* out, const float* __restrict__ x, const u8* __restri
     Result{out, bias, rows, outputs, stride, factor, adds}.put(first + row, panel * PANEL + threadIdx.x % PANEL, sum);
 }
 
+// A block writes the weights of one output, or of each that is `chosen`, to `out` or else to `near`.
+KERNEL serve_read_rows(float* __restrict__ out, bf16* __restrict__ near, const u8* __restrict__ panels, const unsigned* chosen, int inputs) {
+    const unsigned output = chosen ? chosen[blockIdx.x] : blockIdx.x;
+    for (int input = 4 * threadIdx.x; input < inputs; input += 4 * THREADS) {
+        float weights[4][1];
+        decode(weights, panels + (i64)(output / PANEL) * offset(inputs), input, output % PANEL, inputs);
+#pragma unroll
+        for (int i = 0; i < 4; i++) {
+            if (input + i >= inputs) break;
+            if (out) out[(i64)blockIdx.x * inputs + input + i] = weights[i][0];
+            else near[(i64)blockIdx.x * inputs + input + i] = weights[i][0];
+        }
+    }
+}
+
 #if __CUDA_ARCH__ >= 800
 
 // Where 16 bytes of a chunk lie in shared memory, so that the rows of `load_matrices_transposed` are in different banks.

@@ -1,8 +1,8 @@
-//! GPU matrix multiplication with weights in their stored format.
+//! Our kernels for matrix multiplication, with weights in their stored format.
 
 use std::ops::Range;
 
-use cuda::{Buffer, Gpu, Grid, Source};
+use cuda::{Argument, Buffer, Gpu, Grid, Source};
 use half::bf16;
 
 use super::check::max_relative_error;
@@ -34,8 +34,9 @@ const LARGE_BATCH_KERNEL: MatmulKernel = ("serve_product_many", 32, 48);
 
 /// Rows of activations.
 pub(super) struct ActivationRows {
-    pub(super) f32_values: Buffer,
-    /// A rounded copy for the tensor core kernels.
+    /// For the generic kernel.
+    pub(super) f32_values: Option<Buffer>,
+    /// Rounded, for tensor cores.
     pub(super) bf16_values: Option<Buffer<bf16>>,
     pub(super) count: usize,
 }
@@ -45,7 +46,8 @@ impl ActivationRows {
     pub(super) fn slice_rows(&self, rows: &Range<usize>, width: usize) -> Self {
         let element_range = || rows.start * width..rows.end * width;
         let bf16_values = self.bf16_values.as_ref().map(|buffer| buffer.view(element_range()));
-        Self { f32_values: self.f32_values.view(element_range()), bf16_values, count: rows.len() }
+        let f32_values = self.f32_values.as_ref().map(|buffer| buffer.view(element_range()));
+        Self { f32_values, bf16_values, count: rows.len() }
     }
 }
 
@@ -68,6 +70,7 @@ impl<'a> MatmulOutput<'a> {
 }
 
 /// Weight matrices concatenated along the output dimension.
+#[derive(Clone)]
 pub(super) struct GpuWeights {
     pub(super) inputs: usize,
     pub(super) outputs: usize,
@@ -75,6 +78,7 @@ pub(super) struct GpuWeights {
 }
 
 /// The weights for a single kernel launch.
+#[derive(Clone)]
 struct WeightSegment {
     format: WeightFormat,
     columns: Range<usize>,
@@ -98,7 +102,7 @@ impl GpuWeights {
         weights
     }
 
-    fn upload_without_tensor_cores(gpu: Gpu, matrices: &[Matrix]) -> Self {
+    pub(super) fn upload_without_tensor_cores(gpu: Gpu, matrices: &[Matrix]) -> Self {
         let can_concatenate = |a: &Matrix, b: &Matrix| {
             a.format() == b.format() && a.outputs().is_multiple_of(Matrix::PANEL_WIDTH)
         };
@@ -127,6 +131,39 @@ impl GpuWeights {
         }
 
         Self { inputs: matrices[0].inputs(), outputs, segments }
+    }
+
+    /// Returns whether every product runs on tensor cores, and so reads no rows in f32.
+    pub(super) fn uses_tensor_cores(&self) -> bool {
+        self.segments.iter().all(|segment| segment.uses_tensor_cores)
+    }
+
+    /// Returns the weights as `[inputs, outputs]` for cuBLASLt, if they are all in bf16 and suit
+    /// tensor cores.
+    pub(super) fn to_bf16_matrix(&self) -> Option<cuda::Matrix<bf16>> {
+        let is_bf16 = self.segments.iter().all(|segment| segment.format == WeightFormat::Bf16);
+        (is_bf16 && self.uses_tensor_cores() && self.outputs.is_multiple_of(8)).then(|| {
+            let rows = self.segments[0].panels.gpu().alloc_uninit(self.outputs * self.inputs);
+            for segment in &self.segments {
+                let Range { start, end } = segment.columns;
+                let own_rows = Some(rows.view(start * self.inputs..end * self.inputs));
+                self.read_rows(segment, end - start, [&None::<Buffer>, &own_rows, &None::<Buffer>]);
+            }
+            cuda::Matrix::new(rows, self.inputs).transposed()
+        })
+    }
+
+    /// Writes the row of each token to `out`, for a single matrix of embeddings.
+    pub(super) fn look_up(&self, tokens: &Buffer<u32>, out: &Buffer) {
+        self.read_rows(&self.segments[0], tokens.len(), [out, &None::<Buffer>, tokens]);
+    }
+
+    fn read_rows(&self, segment: &WeightSegment, count: usize, buffers: [&dyn Argument; 3]) {
+        let [f32_out, bf16_out, chosen] = buffers;
+        let WeightSegment { format, panels, .. } = segment;
+        let arguments = [f32_out, bf16_out, panels, chosen, &self.inputs];
+        let source = &SOURCES[*format as usize];
+        panels.gpu().launch(source, "serve_read_rows", Grid::new(count, 256), &arguments);
     }
 
     pub(super) fn multiply(&self, rows: &ActivationRows, target: &MatmulOutput<'_>) {
@@ -168,7 +205,7 @@ fn verify_tensor_core_kernels(gpu: Gpu, format: WeightFormat) -> Result<(), Stri
         rng.next_floats(count * inputs).into_iter().map(bf16::from_f32).collect();
     let f32_values: Vec<f32> = bf16_values.iter().map(|x| x.to_f32()).collect();
     let rows = ActivationRows {
-        f32_values: gpu.upload(&f32_values),
+        f32_values: Some(gpu.upload(&f32_values)),
         bf16_values: Some(gpu.upload(&bf16_values)),
         count,
     };

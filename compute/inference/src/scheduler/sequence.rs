@@ -1,10 +1,8 @@
 //! A scheduled sequence's tokens and KV cache pages. A full page is *published* when it enters the
 //! prefix cache, where other sequences can find it.
 
-use std::slice::ChunksExactMut;
-
 use super::{LogitRow, SequenceId, SequenceRequest};
-use crate::backend::{PAGE_TOKENS, SequenceChunk};
+use crate::backend::{PAGE_TOKENS, Prediction, SequenceChunk};
 use crate::pages::{PageAllocator, PageParent, PrefixKey};
 
 pub(super) struct Sequence {
@@ -177,14 +175,14 @@ impl Sequence {
 
     /// Advances by the `count` tokens that the backend computed, taking their logits from `rows`.
     /// Returns whether the sequence continues.
-    pub(super) fn consume_logits(
+    pub(super) fn consume_logits<'a>(
         &mut self,
         count: usize,
-        rows: &mut ChunksExactMut<'_, f32>,
+        rows: &mut impl Iterator<Item = Prediction<'a>>,
         choose_token: &mut dyn FnMut(LogitRow<'_>) -> Option<u32>,
     ) -> bool {
         let mut continues = true;
-        for logits in rows.take(self.logit_count(count)) {
+        for Prediction { logits, drawn_token } in rows.take(self.logit_count(count)) {
             let position = self.next_logit_position;
             self.next_logit_position += 1;
             if continues {
@@ -193,6 +191,7 @@ impl Sequence {
                 let chosen_token = choose_token(LogitRow {
                     id,
                     logits,
+                    drawn_token,
                     position,
                     next_prompt_token,
                     cached_tokens,

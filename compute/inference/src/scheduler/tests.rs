@@ -170,7 +170,7 @@ impl TestHarness {
     /// Runs a step and returns the jobs that received logits.
     fn step(&mut self) -> BTreeSet<u64> {
         let mut jobs = BTreeSet::new();
-        let batch_size = self.scheduler.step(&mut self.backend, &mut |row| {
+        let batch_size = self.scheduler.step(&mut self.backend, &|_| None, &mut |row| {
             let expected = self.expected_logits.get_mut(&row.id).expect("it has not ended");
             assert_eq!(expected.pop_front(), Some(row.logits[0]), "{:?}", row.id);
             self.cached_tokens.insert(row.id, row.cached_tokens);
@@ -307,7 +307,10 @@ fn long_prompt_blocks_neither_decoding_nor_short_prompts() {
     while harness.finished_ids.len() < 2 {
         let rows_before = harness.backend.computed_rows;
         assert!(harness.step().contains(&0));
-        assert!(harness.backend.computed_rows - rows_before <= 1 + MAX_PREFILL_ROWS / 2);
+        assert!(
+            harness.backend.computed_rows - rows_before
+                <= 1 + crate::backend::DEFAULT_PREFILL_ROWS / 2
+        );
     }
     harness.run_until_idle();
 }

@@ -8,6 +8,7 @@ mod sequence;
 mod splitter;
 mod stops;
 
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
@@ -101,7 +102,10 @@ impl TextGenerator {
     /// a warning if the GPU has too little memory for the cache.
     pub fn configure(&mut self, section: &ServeSection) -> Option<String> {
         let page_bytes = self.backend.page_bytes();
-        let max_sequences = section.batch_max.max(1) as usize;
+        let max_sequences = section.batch_limit(match self.backend.cache_budget() {
+            Some(_) => ServeSection::GPU_GENERATION_BATCH,
+            None => ServeSection::BATCH,
+        });
         let context_pages = self.backend.context_length().div_ceil(PAGE_TOKENS);
         // A size of 0 means unset.
         let bytes = match section.cache_size.0 as usize {
@@ -232,10 +236,13 @@ impl TextGenerator {
 
         let mut failed_jobs = Vec::new();
         let mut rewound_sequences = Vec::new();
-        let batch_size = scheduler.step(&mut *self.backend, &mut |row| {
+        // The scheduler plans all draws before it passes on the first row.
+        let sequences = RefCell::new(&mut self.sequences);
+        let plan_draw = |id| sequences.borrow().get(&id)?.plan_draw(&self.preprocessor);
+        let batch_size = scheduler.step(&mut *self.backend, &plan_draw, &mut |row| {
             let id = row.id;
-            let sequence =
-                self.sequences.get_mut(&id).filter(|_| !failed_jobs.contains(&id.job))?;
+            let mut sequences = sequences.borrow_mut();
+            let sequence = sequences.get_mut(&id).filter(|_| !failed_jobs.contains(&id.job))?;
             if row.next_prompt_token.is_none() && sequence.is_new() {
                 emit(id, GenerationEvent::Started);
             }
@@ -245,7 +252,7 @@ impl TextGenerator {
                 Ok(NextAction::Token(token)) => return Some(token),
                 Ok(NextAction::Rewind) => rewound_sequences.push((id, sequence.scheduler_input())),
                 Ok(NextAction::End) => {
-                    emit(id, GenerationEvent::End(Box::new(self.sequences.remove(&id)?.output)))
+                    emit(id, GenerationEvent::End(Box::new(sequences.remove(&id)?.output)))
                 }
                 Err(message) => {
                     failed_jobs.push(id.job);

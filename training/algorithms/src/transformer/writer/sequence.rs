@@ -10,7 +10,8 @@ use std::sync::Arc;
 use data::{StreamingDecoder, TextTokenizer};
 use grammar::Matcher;
 use inference::{
-    LogitRow, Sampler, SamplingParams, SequenceRequest, all_finite, log_sum_exp, top_tokens,
+    Draw, DrawError, LogitRow, Sampler, SamplingParams, SequenceRequest, all_finite, log_sum_exp,
+    top_tokens,
 };
 use ops::random;
 
@@ -154,7 +155,7 @@ impl SequenceState {
         emit: &mut dyn FnMut(CompletionDelta),
     ) -> Result<NextAction, String> {
         if !all_finite(row.logits) {
-            return Err("the model's arithmetic overflows on this text".into());
+            return Err(DrawError::Overflow.to_string());
         }
         if !self.was_rewound {
             self.output.cached_tokens = row.cached_tokens as u32;
@@ -192,7 +193,12 @@ impl SequenceState {
             return Ok(self.finish(preprocessor, "length", emit));
         }
 
-        let token = self.sample_token(preprocessor, &mut row.logits[..vocabulary_size])?;
+        let token = match row.drawn_token {
+            Some(token) => {
+                token.inspect(|it| self.sampler.record(*it)).map_err(|it| it.to_string())
+            }
+            None => self.sample_token(preprocessor, &mut row.logits[..vocabulary_size]),
+        }?;
         if self.end_tokens.contains(&token) {
             self.output.end_token = score(token);
             return Ok(self.finish(preprocessor, "stop", emit));
@@ -298,31 +304,43 @@ impl SequenceState {
         preprocessor: &RequestPreprocessor,
         logits: &mut [f32],
     ) -> Result<u32, String> {
-        self.sampler.apply_penalties(logits);
+        let banned = if self.may_end() { &[][..] } else { &self.end_tokens };
+        self.sampler.apply_penalties(logits, banned);
         if let Some(grammar) = self.input.grammar.as_ref().filter(|_| self.matcher.is_none()) {
             self.matcher = Some(Matcher::new(grammar, preprocessor.grammar_vocabulary()));
         }
         if let Some(matcher) = &mut self.matcher {
             matcher.mask_logits(logits, &self.end_tokens).map_err(|error| error.to_string())?;
         }
-        if self.output.tokens < self.input.min_tokens {
-            self.end_tokens.iter().for_each(|end| logits[*end as usize] = f32::NEG_INFINITY);
-        }
+        let token = self.sampler.sample(logits, self.next_random_number());
+        token.ok_or_else(|| DrawError::NoValidToken.to_string())
+    }
 
-        let seed = self.output.seed;
+    /// Describes how the backend can draw the next token. Only the host can apply a grammar.
+    pub(super) fn plan_draw(&self, preprocessor: &RequestPreprocessor) -> Option<Draw> {
+        if self.input.grammar.is_some() || self.matcher.is_some() {
+            return None;
+        }
+        let banned = if self.may_end() { &[][..] } else { &self.end_tokens };
+        let vocabulary_size = preprocessor.tokenizer.vocabulary_size();
+        let mut draw = self.sampler.plan_draw(vocabulary_size, banned, self.next_random_number());
+        draw.keeps_logits = self.input.logprobs.is_some();
+        Some(draw)
+    }
+
+    fn may_end(&self) -> bool {
+        self.output.tokens >= self.input.min_tokens
+    }
+
+    fn next_random_number(&self) -> f64 {
         let index = u64::from(self.output.tokens);
-        let parts: [&[u8]; 2] = [&seed.to_le_bytes(), &index.to_le_bytes()];
-        let random =
-            random::sample_unit_interval(&mut random::derive_rng("cohort generated token", &parts));
-        self.sampler.sample(logits, random).ok_or_else(|| {
-            "no valid next token: `min_tokens` or the response format rules out every token".into()
-        })
+        let parts: [&[u8]; 2] = [&self.output.seed.to_le_bytes(), &index.to_le_bytes()];
+        random::sample_unit_interval(&mut random::derive_rng("cohort generated token", &parts))
     }
 
     /// Emits the text that can no longer be part of a stop sequence.
     fn append_text(&mut self, text: &str, emit: &mut dyn FnMut(CompletionDelta)) {
-        let (text, stop) =
-            self.stop_matcher.push(text, self.output.tokens >= self.input.min_tokens);
+        let (text, stop) = self.stop_matcher.push(text, self.may_end());
         self.output.stop = stop;
         self.emit_text(text, StreamStatus::Ongoing, emit);
     }

@@ -1,0 +1,108 @@
+//! Products with bf16 weights through cuBLASLt, with the same bits for any number of rows.
+//!
+//! cuBLASLt does not promise that. But if no sum is split among thread blocks, its kernels for
+//! tensor cores add the same terms in the same order. So the rows are padded to one of a few
+//! counts, and each count is compared with the smallest before its first use.
+
+use std::cell::RefCell;
+use std::collections::HashMap;
+
+use cuda::{Buffer, Epilogue, Grid, Matrix, Source, Summation};
+use half::bf16;
+
+use super::product::MatmulOutput;
+
+/// The fewest rows of a product. For fewer, cuBLASLt has kernels without tensor cores.
+const MIN_ROWS: usize = 16;
+/// A weight uses cuBLASLt only if this many rows give the same bits as the fewest.
+const TRIAL_ROWS: usize = 256;
+
+/// Returns the number of rows that a product reads and writes for `rows` tokens.
+pub(super) fn padded_rows(rows: usize) -> usize {
+    rows.next_multiple_of((rows.next_power_of_two() / 8).clamp(MIN_ROWS, 128))
+}
+
+/// All that the choice of a kernel can depend on: the rows, inputs and outputs, and whether there
+/// is a bias and an addend.
+type ProductKind = ([usize; 3], [bool; 2]);
+
+pub(super) struct CublasProducts {
+    /// Has the kernels for the comparison.
+    source: &'static Source,
+    /// Whether each kind of product gives the bits of [`MIN_ROWS`] rows.
+    is_invariant: RefCell<HashMap<ProductKind, bool>>,
+}
+
+impl CublasProducts {
+    pub(super) fn new(source: &'static Source) -> Self {
+        Self { source, is_invariant: RefCell::default() }
+    }
+
+    /// Returns whether cuBLASLt suits a weight of `[inputs, outputs]`.
+    pub(super) fn accepts(&self, weight: &Matrix<bf16>) -> bool {
+        self.is_invariant(weight, TRIAL_ROWS, None, false)
+    }
+
+    /// Multiplies `count` rows. `x` and the output have room for [`padded_rows`].
+    pub(super) fn multiply(
+        &self,
+        x: &Buffer<bf16>,
+        count: usize,
+        weight: &Matrix<bf16>,
+        &MatmulOutput { out, bias, accumulate, .. }: &MatmulOutput<'_>,
+    ) {
+        let [inputs, outputs] = weight.shape();
+        let rows = padded_rows(count);
+        let step = if self.is_invariant(weight, rows, bias, accumulate) { rows } else { MIN_ROWS };
+        for first in (0..count).step_by(step) {
+            let x = x.view(first * inputs..(first + step) * inputs);
+            let out = out.view(first * outputs..(first + step) * outputs);
+            product(x, weight, &out, bias, accumulate);
+        }
+    }
+
+    fn is_invariant(
+        &self,
+        weight: &Matrix<bf16>,
+        rows: usize,
+        bias: Option<&Buffer>,
+        accumulate: bool,
+    ) -> bool {
+        let [inputs, outputs] = weight.shape();
+        let gpu = weight.gpu();
+        let multiply_equal_rows = |rows: usize| {
+            let x = gpu.alloc_uninit(rows * inputs);
+            let grid = Grid::elementwise(x.len());
+            gpu.launch(self.source, "serve_probe", grid, &[&x, &inputs, &x.len()]);
+            let out = gpu.zeros(rows * outputs);
+            product(x, weight, &out, bias, accumulate);
+            out.cast::<u32>()
+        };
+        let compare = || {
+            let [expected, actual] = [MIN_ROWS, rows].map(multiply_equal_rows);
+            let differs = gpu.zeros::<u32>(1);
+            #[rustfmt::skip]
+            gpu.launch(self.source, "serve_compare", Grid::elementwise(actual.len()), &[
+                &differs, &actual, &expected, &outputs, &actual.len(),
+            ]);
+            differs.read() == [0]
+        };
+
+        let kind = ([rows, inputs, outputs], [bias.is_some(), accumulate]);
+        *self.is_invariant.borrow_mut().entry(kind).or_insert_with(compare)
+    }
+}
+
+fn product(
+    x: Buffer<bf16>,
+    weight: &Matrix<bf16>,
+    out: &Buffer,
+    bias: Option<&Buffer>,
+    accumulate: bool,
+) {
+    let [inputs, outputs] = weight.shape();
+    let epilogue = Epilogue { addend: accumulate.then(|| out.clone()), bias: bias.cloned() };
+    let factors = [&Matrix::new(x, inputs), weight];
+    let matrix = Matrix::new(out.clone(), outputs);
+    out.gpu().matmul_summing(factors, &matrix, epilogue, Summation::Unsplit);
+}
