@@ -66,10 +66,11 @@ def choose_gpus(task: Task, inputs: Inputs) -> GpuSetup:
 
 def train(task: Task, inputs: Inputs, gpus: GpuSetup, layout: Layout) -> str:
     """Returns the SHA-256 of the trained weights."""
-    settings = inputs.host.workload("small").settings() | layout.settings
+    settings = inputs.host.workload("small").settings()
     settings |= {"channels.train.uri": str(inputs.corpus.sample), "stop.max_steps": gpus.steps}
     settings |= {"resources.device": "cuda", "resources.precision": "bf16"}
     settings |= {"resources.ranks": layout.ranks, "batch.lanes": MAX_RANKS, "batch.microbatch": 2}
+    settings |= layout.settings
     cluster = Cluster(task, inputs.host, gpus.config, env=gpus.env | {"COHORT_SKIP_GPU_TEST": "1"})
     job = cluster.submit("bits", settings)
     if layout.kills_rank:
@@ -96,17 +97,21 @@ def measure(task: Task, inputs: Inputs) -> None:
         "a pipeline": Layout(2, {"parallel.pipeline": 2}),
         f"{most_ranks} ranks": Layout(most_ranks),
     }
+    compare_layouts(task, inputs, gpus, layouts)
 
+
+def compare_layouts(task: Task, inputs: Inputs, gpus: GpuSetup, layouts: dict[str, Layout]) -> None:
     def attempt(name: str) -> str | None:
         return task.attempt(f"bits with {name}", 130, train, inputs, gpus, layouts[name])
 
     with futures.ThreadPoolExecutor(CONCURRENT_JOBS) as pool:
         digests = dict(zip(layouts, pool.map(attempt, layouts), strict=True))
 
-    task.report.record("bits", digests)
+    task.report.record(f"{task.name}: digests", digests)
     names_by_digest: dict[str, list[str]] = {}
     for name, digest in digests.items():
         names_by_digest.setdefault((digest or "failed")[:12], []).append(name)
     groups = [f"{digest}: {', '.join(names)}" for digest, names in names_by_digest.items()]
     are_equal = None not in digests.values() and len(set(digests.values())) == 1
-    task.report.check(f"equal SHA-256 ({gpus.description})", are_equal, "; ".join(groups))
+    claim = f"{task.name}: equal SHA-256 ({gpus.description})"
+    task.report.check(claim, are_equal, "; ".join(groups))

@@ -18,6 +18,7 @@ BASE_MODEL = "base"
 # A cluster folder with this file has the base model, and no unfinished job.
 REUSABLE_MARKER = "reusable"
 RAM_DISK = Path("/dev/shm")
+PEERS_OF_PARTS = {"speed": list(SPEED_TARGETS), "main": ["gpt2"], "lora": ["llama8b"]}
 
 
 def import_base_model(task: Task, host: Host) -> Path:
@@ -35,7 +36,7 @@ def import_base_model(task: Task, host: Host) -> Path:
     if not fits_in_memory:
         task.report.attach(task.name, f"{RAM_DISK} is too small, so 63 of 64 weights are zeros.")
     with tempfile.TemporaryDirectory(dir=RAM_DISK if fits_in_memory else task.folder) as source:
-        write_llama(Path(source, "llama"), model, sparse=not fits_in_memory)
+        write_llama(Path(source, "llama"), model, sparse=not fits_in_memory, context=16384)
         task.run([*command, Path(source, "llama")])
     (folder / REUSABLE_MARKER).touch()
     return folder
@@ -44,14 +45,15 @@ def import_base_model(task: Task, host: Host) -> Path:
 class Inputs:
     def __init__(self, root: Task, host: Host, parts: list[str], text_files: list[Path]) -> None:
         self.host = host
-        compared = list(SPEED_TARGETS) if "speed" in parts else ["gpt2"] if "main" in parts else []
-        self.peers = Peers(root, host, compared)
+        compared = {name for part in parts for name in PEERS_OF_PARTS.get(part, [])}
+        self.peers = Peers(root, host, sorted(compared))
         self.base_model: Future[Path | None] = Future()
-        if "lora" in parts:
+        if {"lora", "serving"}.intersection(parts):
             self.base_model = root.start("importing llama8b", 420, import_base_model, host)
 
         self.corpus = Corpus(host, text_files)
-        users = {"validation": {"speed", "checkpoints", "main"}, "train": {"main"}}
+        users = {"validation": {"speed", "checkpoints", "main", "fp8", "lora"}}
+        users["train"] = {"main", "fp8"}
         self._packs = {
             split: root.start(f"tokenizing {split}", 150, self.corpus.tokenize, split)
             for split in users

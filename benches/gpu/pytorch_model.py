@@ -107,6 +107,11 @@ class LanguageModel(nn.Module):  # type: ignore[misc]
         for module in [self] if self.is_gpt2 else [*self.blocks, self.head]:
             module.compile(dynamic=False)
 
+    def convert_to_fp8(self) -> None:
+        from torchao.float8 import convert_to_float8_training
+
+        convert_to_float8_training(self.blocks)
+
     def decayed_parameters(self) -> list[nn.Parameter]:
         """As in Cohort, biases, norms and embeddings have no weight decay."""
         layers = (module for module in self.modules() if isinstance(module, nn.Linear))
@@ -126,3 +131,35 @@ class LanguageModel(nn.Module):  # type: ignore[misc]
                     tensor = stored[f"transformer.h.{layer}.{theirs}.{kind}"]
                     state[f"blocks.{layer}.{ours}.{kind}"] = tensor.t()
         self.load_state_dict(state)
+
+
+class LoraModel(nn.Module):  # type: ignore[misc]
+    """The Llama of `transformers` in bf16, with PEFT's adapters on all matrices of its layers."""
+
+    def __init__(self, shape: ModelShape, rank: int) -> None:
+        import peft
+        import transformers
+
+        super().__init__()
+        config = transformers.LlamaConfig(
+            hidden_size=shape.width,
+            intermediate_size=shape.mlp_width,
+            num_hidden_layers=shape.layers,
+            num_attention_heads=shape.heads,
+            num_key_value_heads=shape.key_value_heads,
+            vocab_size=shape.vocabulary,
+            use_cache=False,
+        )
+        base = transformers.AutoModelForCausalLM.from_config(config, dtype=torch.bfloat16)
+        adapters = peft.LoraConfig(r=rank, lora_alpha=2 * rank, target_modules="all-linear")
+        self.model = peft.get_peft_model(base, adapters).train()
+
+    def forward(self, inputs: Tensor, targets: Tensor) -> Tensor:
+        return self.model(input_ids=inputs, labels=targets, shift_labels=targets).loss
+
+    def compile_for_training(self) -> None:
+        for block in self.model.base_model.model.model.layers:
+            block.compile(dynamic=False)
+
+    def decayed_parameters(self) -> list[nn.Parameter]:
+        return [parameter for parameter in self.parameters() if parameter.requires_grad]

@@ -22,7 +22,7 @@ import torch
 from torch import Tensor
 from torch.nn.attention import SDPBackend, sdpa_kernel
 
-from gpu.pytorch_model import LanguageModel
+from gpu.pytorch_model import LanguageModel, LoraModel
 from gpu.sample_order import sample_order
 from gpu.workloads import WORKLOADS, Workload
 
@@ -61,8 +61,14 @@ def learning_rate(recipe: dict[str, Any], step: int, steps: int) -> float:
 class Trainer:
     def __init__(self, workload: Workload, device: str, **adamw_options: Any) -> None:
         self.device = device
+        self.model: LanguageModel | LoraModel
         with torch.device(device):
-            self.model = LanguageModel(workload.model, workload.length)
+            if workload.lora_rank:
+                self.model = LoraModel(workload.model, workload.lora_rank)
+            else:
+                self.model = LanguageModel(workload.model, workload.length)
+            if workload.is_fp8 and device == "cuda":
+                self.model.convert_to_fp8()
         self.model.compile_for_training()
 
         decayed = self.model.decayed_parameters()
@@ -104,7 +110,8 @@ class Peer:
         started = time.monotonic()
         workload = self.workload
         if workload.model.family != "gpt2":
-            workload = replace(workload, model=replace(workload.model, layers=1))
+            # With frozen embeddings, the first layer has a graph of its own.
+            workload = replace(workload, model=replace(workload.model, layers=2))
         size = (workload.batch, workload.length + 1)
         windows = torch.randint(workload.model.vocabulary, size, device=self.device)
         Trainer(workload, self.device).loss(windows).backward()

@@ -4,9 +4,10 @@
     benches/gpu/run.py pack FOLDER                    in a checkout, with a network
     benches/gpu/run.py measure FOLDER --output DIR    on the GPU host, with FOLDER and benches/
 
-Run `measure` with a Python that has PyTorch and transformers; Cohort uses NVIDIA's libraries from
-that environment. The host also needs a C compiler, 50 GB of disk and 140 GB of GPU memory. If FOLDER
-is too large for one transfer, copy some of its files at a time, and run `unpack` after each transfer.
+Run `measure` with a Python that has PyTorch, transformers, PEFT and torchao; Cohort uses NVIDIA's
+libraries from that environment. The host also needs a C compiler, 50 GB of disk and 140 GB of GPU
+memory. If FOLDER is too large for one transfer, copy some of its files at a time, and run `unpack`
+after each transfer.
 """
 
 import argparse
@@ -48,7 +49,7 @@ def parse_arguments() -> argparse.Namespace:
     parts = "".join(f"\n  {name:12} {part.summary}" for name, part in schedule.PARTS.items())
     measure.add_argument("parts", nargs="*", metavar="PART", help=f"default: all{parts}")
     measure.add_argument("--output", type=Path, required=True, metavar="DIR", help="for the report")
-    measure.add_argument("--budget", type=float, metavar="SECONDS", help="default: 560 on a GPU")
+    measure.add_argument("--budget", type=float, metavar="SECONDS", help="default: 1200 on a GPU")
     measure.add_argument(
         "--text",
         type=Path,

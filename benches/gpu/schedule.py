@@ -7,13 +7,13 @@ from collections.abc import Callable
 from concurrent import futures
 from dataclasses import dataclass
 
-from gpu import bits, checkpoints, lora, main_job, speed, tools
+from gpu import bits, checkpoints, fp8, lora, main_job, serving, speed, tools
 from gpu.host import Host, prepare_environment
 from gpu.inputs import Inputs
 from gpu.report import Report
 from gpu.tasks import GRACE_SECONDS, BenchError, Task
 
-DEFAULT_BUDGET_SECONDS = 560
+DEFAULT_BUDGET_SECONDS = 1200
 # The mocks compile and run kernels far more slowly than a GPU.
 REHEARSAL_LIMIT_FACTOR = 10
 
@@ -30,11 +30,11 @@ PARTS = {
     "check": Part(tools.check_gpu, 200, False, "`cluster check gpu`"),
     "bits": Part(bits.measure, 220, False, "equal weights in each layout, and after a kill"),
     "main": Part(main_job.measure, 290, False, "GPT-2 to its end: loss, lost cluster, serving"),
-    "speed": Part(
-        speed.measure, 240, True, "speed, memory and start of three jobs, and their plans"
-    ),
+    "fp8": Part(fp8.measure, 300, False, "the loss and the bits in FP8"),
+    "speed": Part(speed.measure, 300, True, "speed, memory, start and plan of four jobs"),
     "kernels": Part(tools.run_gpu_bench, 180, True, "checks, times and profiles of `gpu-bench`"),
-    "lora": Part(lora.measure, 300, True, "the time to step 1 of LoRA on an 8B model"),
+    "lora": Part(lora.measure, 300, True, "the start and the speed of LoRA on an 8B model"),
+    "serving": Part(serving.measure, 200, True, "an 8B model under load"),
     "checkpoints": Part(checkpoints.measure, 240, True, "how long checkpoints stop training"),
 }
 
@@ -49,8 +49,8 @@ def run_parts(root: Task, inputs: Inputs, names: list[str]) -> None:
     futures.wait(untimed, root.remaining + 2 * GRACE_SECONDS)
     inputs.peers.wait_until_compiled(root)
 
-    # The import needs no GPU. If it is slow, it continues until `lora` waits for it.
-    if "lora" in parts and not inputs.base_model.done():
+    # The import needs no GPU. If it is slow, it continues until a part waits for it.
+    if {"lora", "serving"}.intersection(parts) and not inputs.base_model.done():
         root.report.attach("timed parts", "The 8B model was still being imported at their start.")
     for name, part in parts.items():
         if part.is_timed:

@@ -48,7 +48,7 @@ def take_turn(job: Job) -> float:
     return seconds
 
 
-def alternate(task: Task, inputs: Inputs, name: str, job: Job, ours: Usage) -> Usage:
+def alternate(task: Task, inputs: Inputs, name: str, job: Job, ours: Usage, target: float) -> Usage:
     """Times PyTorch and the paused job in turns. Adds the job's times to `ours`."""
     peer = inputs.peers.get(name)
     theirs = Usage()
@@ -66,12 +66,11 @@ def alternate(task: Task, inputs: Inputs, name: str, job: Job, ours: Usage) -> U
     if tflops := job.events("step")[-1].get("gpu", {}).get("tflops"):
         note += f" and {tflops:.0f} TFLOP/s"
     times = ("ms a step", ours.milliseconds, "PyTorch", theirs.milliseconds)
-    task.report.add(Row(f"{name}: speed", *times, at_least=SPEED_TARGETS[name], note=note))
+    task.report.add(Row(f"{name}: speed", *times, at_least=target, note=note))
     if not inputs.host.is_rehearsal:
         note = f"{ours.gib:.1f} and {theirs.gib:.1f} GiB; PyTorch has allocated {allocated_gib:.1f}"
-        task.report.figure(
-            f"{name}: memory / PyTorch's", ours.gib / theirs.gib, at_most=0.9, note=note
-        )
+        ratio = ours.gib / theirs.gib
+        task.report.figure(f"{name}: memory / PyTorch's", ratio, at_most=0.9, note=note)
     return theirs
 
 
@@ -100,7 +99,8 @@ def compare_with_plan(
         task.report.figure(label, ratio, at_least=0.9, at_most=1.1, note=note)
 
 
-def measure_workload(task: Task, inputs: Inputs, name: str) -> Usage:
+def measure_workload(task: Task, inputs: Inputs, name: str) -> tuple[Usage, Usage | None]:
+    """Returns our usage, and PyTorch's if it has run."""
     host = inputs.host
     settings = inputs.short_job(task, name) | TIMING_SETTINGS
     cluster = Cluster(task, host)
@@ -122,7 +122,9 @@ def measure_workload(task: Task, inputs: Inputs, name: str) -> Usage:
     task.report.attach(f"{name}: settings", json.dumps([spec["batch"], spec["resources"]]))
 
     ours = Usage(gib=max(memory) - idle_gib)
-    if not task.attempt(f"{name} beside PyTorch", 70, alternate, inputs, name, job, ours):
+    target = SPEED_TARGETS[name]
+    theirs = task.attempt(f"{name} beside PyTorch", 70, alternate, inputs, name, job, ours, target)
+    if not theirs:
         ours.seconds = [take_turn(job) for _ in range(ROUNDS)]
         task.report.figure(
             f"{name}: alone", ours.milliseconds, "ms a step", note=f"{ours.gib:.1f} GiB"
@@ -139,7 +141,7 @@ def measure_workload(task: Task, inputs: Inputs, name: str) -> Usage:
     if not plans.get("given"):
         raise BenchError("`cluster plan` has no estimate for the job as it is given")
     compare_with_plan(task, inputs, name, plans["given"], ours)
-    return ours
+    return ours, theirs
 
 
 def time_lanes(task: Task, inputs: Inputs, lanes: int) -> Usage:
@@ -152,8 +154,11 @@ def time_lanes(task: Task, inputs: Inputs, lanes: int) -> Usage:
 
 
 def measure(task: Task, inputs: Inputs) -> None:
-    for name in SPEED_TARGETS:
-        task.attempt(name, 100, measure_workload, inputs, name)
+    usages = {it: task.attempt(it, 100, measure_workload, inputs, it) for it in SPEED_TARGETS}
+    fp8, bf16 = usages["llama8b-8-fp8"], usages["llama8b-8"]
+    if fp8 and bf16 and bf16[1]:
+        times = ("ms a step", fp8[0].milliseconds, "PyTorch in bf16", bf16[1].milliseconds)
+        task.report.add(Row("llama8b-8-fp8: against bf16", *times, at_least=1.3))
 
     one, eight = (task.attempt(f"gpt2, lanes = {n}", 40, time_lanes, inputs, n) for n in (1, 8))
     if one and eight:

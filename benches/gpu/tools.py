@@ -5,7 +5,6 @@ from collections import Counter
 from gpu.inputs import Inputs
 from gpu.jobs import parse_json_lines
 from gpu.tasks import BenchError, Task, tail
-from gpu.workloads import SPEED_TARGETS
 
 
 def check_gpu(task: Task, inputs: Inputs) -> None:
@@ -35,9 +34,8 @@ def run_command(task: Task, inputs: Inputs, arguments: list[str]) -> None:
 
 
 def run_gpu_bench(task: Task, inputs: Inputs) -> None:
-    commands = [["time"]]
-    for name in SPEED_TARGETS:
-        commands.append(["step", name, inputs.host.workload(name).batch_label, "--profile"])
+    commands = [["time"], ["step", "llama8b-8", "1x8192", "--fp8", "--profile"]]
+    commands.append(["serve", "1x128", "128x128", "1x8192", "--profile"])
     # Only the check has sizes that the mocks can compute.
     for arguments in [["check"]] if inputs.host.is_rehearsal else [*commands, ["check"]]:
         task.attempt(" ".join(["gpu-bench", *arguments]), 60, run_command, inputs, arguments)

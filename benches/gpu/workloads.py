@@ -22,6 +22,7 @@ SMALL_LLAMA = replace(
 )
 # Odd, like GPT-2's, and just below PyTorch's padded size, whose extra tokens add to its loss.
 TINY_VOCABULARY = 383
+FP8_SETTINGS: dict[str, Any] = {"resources.device": "cuda", "resources.precision": "fp8"}
 
 
 @dataclass(frozen=True)
@@ -29,6 +30,9 @@ class Workload:
     model: ModelShape
     batch: int
     length: int
+    is_fp8: bool = False
+    # Above 0, only adapters of this rank are trained.
+    lora_rank: int = 0
 
     @property
     def batch_label(self) -> str:
@@ -37,10 +41,11 @@ class Workload:
     def shrink(self) -> "Workload":
         model = replace(self.model, layers=2, width=64, heads=1, key_value_heads=1, mlp_width=64)
         model = replace(model, vocabulary=TINY_VOCABULARY)
-        return Workload(model, min(self.batch, 8), 16)
+        return replace(self, model=model, batch=min(self.batch, 8), length=16)
 
     def batch_settings(self) -> dict[str, Any]:
-        return {"batch.global": self.batch, "hyperparameters.sequence_length": self.length}
+        settings = {"batch.global": self.batch, "hyperparameters.sequence_length": self.length}
+        return settings | (FP8_SETTINGS if self.is_fp8 else {})
 
     def settings(self) -> dict[str, Any]:
         """Returns the job settings of the model and the batch."""
@@ -55,8 +60,9 @@ WORKLOADS = {
     "gpt2-short": Workload(GPT2, 8, 1024),
     "llama1b": Workload(LLAMA_1B, 4, 4096),
     "llama8b-8": Workload(replace(LLAMA_8B, layers=8), 1, 8192),
-    "llama8b": Workload(LLAMA_8B, 2, 2048),
+    "llama8b-8-fp8": Workload(replace(LLAMA_8B, layers=8), 1, 8192, is_fp8=True),
+    "llama8b": Workload(LLAMA_8B, 2, 2048, lora_rank=16),
     "small": Workload(SMALL_LLAMA, 8, 256),
 }
 # The workloads that are compared with PyTorch, each with the least ratio to PyTorch's speed.
-SPEED_TARGETS = {"gpt2": 1.15, "llama1b": 1.1, "llama8b-8": 1.05}
+SPEED_TARGETS = {"gpt2": 1.15, "llama1b": 1.1, "llama8b-8": 1.05, "llama8b-8-fp8": 1.15}

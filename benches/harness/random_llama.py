@@ -115,7 +115,7 @@ def count_parameters(model: ModelShape) -> int:
     return sum(math.prod(shape) for shapes in shard_shapes(model) for shape in shapes.values())
 
 
-def write_llama(folder: Path, model: ModelShape, sparse: bool) -> None:
+def write_llama(folder: Path, model: ModelShape, sparse: bool, context: int = 8192) -> None:
     """Writes a Hugging Face folder. With `sparse`, most weights are zeros that take no disk space."""
     shards = shard_shapes(model)
     folder.mkdir()
@@ -132,7 +132,7 @@ def write_llama(folder: Path, model: ModelShape, sparse: bool) -> None:
         "num_attention_heads": model.heads,
         "num_key_value_heads": model.key_value_heads,
         "num_hidden_layers": model.layers,
-        "max_position_embeddings": 8192,
+        "max_position_embeddings": context,
         "vocab_size": model.vocabulary,
         "eos_token_id": model.vocabulary - 1,
     }
