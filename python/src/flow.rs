@@ -265,12 +265,21 @@ impl Flow {
             .iter()
             .flat_map(|uri| OUTPUT_FILE_STEMS.map(|it| format!("{uri}/{it}.{extension}/")));
         let output_files = Vec::from_iter(output_files);
+        let local_output = output.and_then(canonical_path);
+        let mut inputs_to_keep = BTreeSet::new();
         for (name, uri) in &channels {
             let input_prefix = format!("{}/", uri.trim_end_matches('/'));
-            let overlaps_input =
-                |file: &String| file.starts_with(&input_prefix) || replaces_local_input(file, uri);
+            // Only an existing local folder can hold the targets of an input's links.
+            let real_paths =
+                if local_output.is_some() { real_input_paths(uri) } else { BTreeSet::new() };
+            let overlaps_input = |file: &String| {
+                file.starts_with(&input_prefix) || replaces_local_input(file, &real_paths)
+            };
             if output_files.iter().any(overlaps_input) {
                 return Err(FlowError::OutputOverlapsInput { name: name.to_string() });
+            }
+            if let Some(folder) = output {
+                inputs_to_keep.extend(paths_in_folder(uri, &real_paths, folder));
             }
         }
 
@@ -280,9 +289,7 @@ impl Flow {
             form: OutputFormat::Objects,
             when: PublishTime::UnlessFailed,
         });
-        let output_claim = output.map(|uri| {
-            let inputs_to_keep =
-                Vec::from_iter(channels.values().flat_map(|input| paths_in_folder(input, uri)));
+        let output_claim = output.map(|_| {
             (
                 OUTPUT_CLAIM_VARIABLE.to_owned(),
                 json!({ "name": name, "kept": inputs_to_keep }).to_string(),
@@ -327,9 +334,29 @@ fn canonical_path(uri: &str) -> Option<PathBuf> {
     Path::new(uri.strip_prefix("file://")?).canonicalize().ok()
 }
 
-/// Returns whether writing `output_file` would replace an existing file of `input`, even if a
-/// symlink gives the two URIs different spellings.
-fn replaces_local_input(output_file: &str, input: &str) -> bool {
+/// Returns the resolved path of a local input, and those of the targets of all symlinks below it.
+fn real_input_paths(input: &str) -> BTreeSet<PathBuf> {
+    let mut real_paths = BTreeSet::from_iter(canonical_path(input));
+    let mut pending = Vec::from_iter(real_paths.iter().cloned());
+    while let Some(path) = pending.pop() {
+        for entry in path.read_dir().into_iter().flatten().flatten() {
+            let Ok(file_type) = entry.file_type() else { continue };
+            if file_type.is_dir() {
+                pending.push(entry.path());
+            } else if file_type.is_symlink()
+                && let Ok(target) = entry.path().canonicalize()
+                && real_paths.insert(target.clone())
+            {
+                pending.push(target);
+            }
+        }
+    }
+    real_paths
+}
+
+/// Returns whether writing `output_file` would replace an existing file at or below one of an
+/// input's `real_paths`.
+fn replaces_local_input(output_file: &str, real_paths: &BTreeSet<PathBuf>) -> bool {
     // Only the output's folder is resolved, because publishing replaces a link and not its target.
     let Some((folder, name)) = output_file.trim_end_matches('/').rsplit_once('/') else {
         return false;
@@ -337,17 +364,20 @@ fn replaces_local_input(output_file: &str, input: &str) -> bool {
     let Some(folder) = canonical_path(folder) else { return false };
 
     let destination = folder.join(name);
-    destination.exists()
-        && canonical_path(input).is_some_and(|input| destination.starts_with(input))
+    destination.exists() && real_paths.iter().any(|path| destination.starts_with(path))
 }
 
-/// Returns the path of `input` relative to `folder`, both as written and with symlinks resolved.
-/// The result is empty if the input is outside the folder.
-fn paths_in_folder(input: &str, folder: &str) -> BTreeSet<String> {
+/// Returns the paths relative to `folder` of `input` as written, and of its `real_paths`. Paths
+/// outside the folder are left out. An empty path means that the input includes the whole folder.
+fn paths_in_folder(input: &str, real_paths: &BTreeSet<PathBuf>, folder: &str) -> BTreeSet<String> {
     let written = input.strip_prefix(&format!("{folder}/")).map(str::to_owned);
-    let resolved = canonical_path(input).and_then(|input| {
-        let relative = input.strip_prefix(canonical_path(folder)?).ok()?;
-        relative.to_str().map(str::to_owned)
+    let real_folder = canonical_path(folder);
+    let resolved = real_paths.iter().filter_map(|path| {
+        let real_folder = real_folder.as_ref()?;
+        if real_folder.starts_with(path) {
+            return Some(String::new());
+        }
+        path.strip_prefix(real_folder).ok()?.to_str().map(str::to_owned)
     });
     written.into_iter().chain(resolved).collect()
 }

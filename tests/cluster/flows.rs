@@ -122,7 +122,14 @@ fn a_flow_prepares_the_training_data_and_the_requests() {
     std::os::unix::fs::symlink("tables", example_dir.join("link")).expect("linked");
     run_cli("flow run whole.toml --output tables --data source=link/data.parquet").expect_code(0);
     assert!(table_exists("data.parquet"));
-    for paths in ["tables --data source=link/data.csv", "link --data source=tables"] {
+    fs::create_dir_all(example_dir.join("linked/part")).expect("created");
+    std::os::unix::fs::symlink("../../tables/data.csv", example_dir.join("linked/part/rows.csv"))
+        .expect("linked");
+    for paths in [
+        "tables --data source=link/data.csv",
+        "link --data source=tables",
+        "tables --data source=linked",
+    ] {
         let rejection = run_cli(&format!("flow run whole.toml --output {paths}"));
         assert!(rejection.stderr.contains("would write into its table `source`"), "{rejection:?}");
     }
