@@ -346,3 +346,12 @@ def test_the_check_uses_the_strongest_baseline(generate, method, verdict, baseli
     check = evaluation.check_against_baseline(*splits, has_season=True, metric="mae")
     assert (check["verdict"], check["passed"]) == (verdict, verdict != "worse")
     assert baseline in (None, check["baseline"]["name"])
+
+
+def test_a_forecast_far_behind_its_baseline_fails_even_if_that_may_be_chance(monkeypatch):
+    monkeypatch.setattr(evaluation, "comparison_margin", lambda *_: 1.0)
+    splits = score_simple_method(random_walks(numpy.random.default_rng(0), 40), "long-term-mean")
+    check = evaluation.check_against_baseline(*splits, has_season=True, metric="mae")
+    assert not check["passed"] and "is much worse than" in check["reason"]
+    assert evaluation.is_far_behind("mae", 5.1, 4) and not evaluation.is_far_behind("mae", 4.9, 4)
+    assert evaluation.is_far_behind("r2", 0.8, 0.9) and not evaluation.is_far_behind("r2", 0.9, 0.8)

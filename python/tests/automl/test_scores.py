@@ -15,7 +15,6 @@ from cohort.algorithms.automl.check import Baseline, compare
 from cohort.algorithms.automl.ensemble import Batch, Ensemble, load_predictor
 from cohort.algorithms.automl.features import DenseEncoder
 from cohort.algorithms.automl.intervals import Bootstrap, Predictions, score_intervals
-from cohort.algorithms.automl.measures import describe_doubtful_tie
 
 
 def train(base, table, test=None, **settings):
@@ -55,11 +54,13 @@ def test_a_model_that_only_recognizes_patients_fails_the_check(tmp_path):
     assert (tmp_path / "model/failed-check.txt").read_text() == report["check"]["reason"]
 
 
-def test_a_wandering_level_gets_a_score_for_later_rows(tmp_path):
+def test_a_wandering_level_fails_the_check_on_later_rows(tmp_path):
     table = measurements(400).assign(day=pandas.date_range("2022-01-01", periods=400))
     report, job_metrics = train(tmp_path, table.assign(y=table["y"].cumsum()))
     assert [it["flag"] for it in report["other_splits"]] == ["--split-time day"]
     assert job_metrics["time:r2"] < 0.3 and job_metrics["score"] > 0.8
+    assert not job_metrics["check_passed"] and job_metrics["checked_gain"] <= 0
+    assert report["check"]["reason"].startswith("on later rows by ")
 
 
 def test_signal_passes_without_a_second_score_despite_groups_and_dates(tmp_path):
@@ -131,12 +132,6 @@ def test_a_good_recall_of_the_frequent_class_passes(tmp_path):
     table = measurements(300).eval("y = (a + b > -1) * 1", engine="python")
     _, job_metrics = train(tmp_path, table, positive="1", metric="recall")
     assert job_metrics["gain"] <= 0 and job_metrics["checked_gain"] > 0.5
-
-
-def test_a_tie_with_a_much_larger_error_gets_a_warning():
-    check = {"verdict": "tie", "metric": "mae", "baseline": {"name": "zero", "score": 4}}
-    assert "too short to tell" in describe_doubtful_tie(check | {"score": 5.1})
-    assert describe_doubtful_tie(check | {"score": 4.9}) is None
 
 
 def random_answers(class_count, count=300):

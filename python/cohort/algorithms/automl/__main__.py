@@ -39,7 +39,7 @@ from ..results import Evaluation, roc_curve
 from . import FAILED_CHECK_FILE, FLOW_FILE, REPORT_FILE, checkpoint
 from .autopilot import Autopilot
 from .forecast import prepared as forecast
-from .measures import MINIMIZED_METRICS, describe_doubtful_tie
+from .measures import MINIMIZED_METRICS
 from .prepared import PreparedData, prepare, prepare_table
 
 if TYPE_CHECKING:
@@ -203,8 +203,6 @@ def record_scores(job: Job, report: dict[str, Any]) -> None:
     if not check["passed"]:
         warn(f"the model fails the check against the baseline: {check['reason']}")
         (job.model / FAILED_CHECK_FILE).write_text(check["reason"], encoding="utf-8")
-    elif doubt := describe_doubtful_tie(check):
-        warn(doubt)
     elif check["verdict"] != "better":
         job.log(f"note: {check['reason']}")
         report["notes"].append(check["reason"])

@@ -1,8 +1,5 @@
 """Evaluation metrics for AutoML models."""
 
-from collections.abc import Mapping
-from typing import Any
-
 import numpy
 
 from ..results import Evaluation
@@ -11,8 +8,6 @@ from .ensemble import Ensemble
 MINIMIZED_METRICS = ("log_loss", "rmse", "mse", "mae")
 # These metrics can improve if rare classes are predicted more or less often.
 THRESHOLD_SENSITIVE_METRICS = ("balanced_accuracy", "f1", "precision", "recall")
-# A tie gets a warning if the error exceeds the baseline's by more than this share.
-MAX_EXCESS_ERROR = 0.25
 
 
 def positive_class(class_priors: numpy.ndarray) -> int:
@@ -107,20 +102,3 @@ def tune_class_factors(
         )[metric],
     )
     return [float(it) for it in best]
-
-
-def describe_doubtful_tie(check: Mapping[str, Any]) -> str | None:
-    """Returns a warning if a check has found a tie although the model's error is much higher than the baseline's."""
-    metric = check["metric"]
-    scores = check["score"], check["baseline"]["score"]
-    if check["verdict"] != "tie" or None in scores:
-        return None
-
-    error, baseline_error = (it if metric in MINIMIZED_METRICS else 1 - it for it in scores)
-    # A nearly perfect model can trail a perfect baseline through rounding.
-    if error <= (1 + MAX_EXCESS_ERROR) * baseline_error or error < 1e-6:
-        return None
-    return (
-        f"the model's {metric} of {scores[0]:.4g} is much worse than the {scores[1]:.4g} of "
-        f"{check['baseline']['name']}, but the test is too short to tell whether that is chance"
-    )

@@ -16,6 +16,7 @@ from .clusters import merge_clusters
 from .intervals import Bootstrap, Predictions, score_intervals
 from .loading import LabeledRows
 from .other_splits import OtherSplit, SplitProbe
+from .structure import SplitCandidate
 from .training import Training, TrainingResult
 
 # A test with fewer independent rows or groups can miss a clear gain, so the validation rows get a say.
@@ -43,6 +44,11 @@ def concatenate(first: Predictions, second: Predictions) -> Predictions:
         weights=numpy.hstack([it.weights / it.weights.mean() for it in (first, second)]),
         clusters=numpy.hstack([clusters[0], -1 - clusters[1]]),
     )
+
+
+def describe_held_out_rows(candidate: SplitCandidate) -> str:
+    column = format_value(candidate.name)
+    return f"new values of {column}" if candidate.kind == "group" else f"later rows by {column}"
 
 
 class Judge:
@@ -120,11 +126,10 @@ class Judge:
         kind = split.candidate.kind
         column = format_value(split.candidate.name)
         flag = f"--split-{kind} {shlex.quote(split.candidate.name)}"
+        name = describe_held_out_rows(split.candidate)
         if kind == "group":
-            name = f"new values of {column}"
             scope = f"values of {column} that are also in the training rows"
         else:
-            name = f"later rows by {column}"
             scope = "rows from the same period as the training rows"
 
         opening = f"{self.describe_test_score(split.metric)} holds for {scope}; on {name}, a quick model scores "
@@ -188,16 +193,22 @@ class Judge:
             if not (split := probe.measure(candidate)):
                 continue
 
-            # A model that only recognizes entities must not pass.
+            # A model that only recognizes entities, or only knows its own period, must not pass.
             is_passing = comparison is not None and comparison.verdict == "better"
-            is_conclusive = split.is_complete or split.is_clearly_worse
+            if candidate.kind == "time":
+                # The latest rows are few, so a tie on them alone may be chance.
+                is_decisive = split.is_clearly_worse
+            else:
+                is_conclusive = split.is_complete or split.is_clearly_worse
+                is_decisive = candidate.is_required and is_conclusive
+
             has_failed = False
-            if is_passing and candidate.is_required and is_conclusive:
-                on_new_groups = compare(split.answers, split.metric, self.baselines)
-                if on_new_groups and on_new_groups.verdict != "better":
+            if is_passing and is_decisive:
+                on_other_split = compare(split.answers, split.metric, self.baselines)
+                if on_other_split and on_other_split.verdict != "better":
                     has_failed = True
-                    comparison = on_new_groups
-                    scope = f"on new values of {format_value(candidate.name)}, "
+                    comparison = on_other_split
+                    scope = f"on {describe_held_out_rows(candidate)}, "
             if split.is_clearly_worse or has_failed:
                 self.report_split(split)
 

@@ -19,6 +19,9 @@ from .prepared import ForecastSplit
 MIN_VALIDATION_GAIN = 0.02
 # Errors below this fraction of the values come from rounding.
 ROUNDING_ERROR = 1e-4
+# A short test makes few differences significant. An error that exceeds the baseline's by more than this share fails
+# the check regardless.
+MAX_EXCESS_ERROR = 0.25
 
 
 def compute_metrics(truth: numpy.ndarray, scores: numpy.ndarray, metric: str) -> dict[str, float]:
@@ -128,10 +131,15 @@ def score_intervals(
     return intervals
 
 
+def is_far_behind(metric: str, score: float, baseline_score: float) -> bool:
+    error, baseline_error = (1 - it if metric == "r2" else it for it in (score, baseline_score))
+    return error > (1 + MAX_EXCESS_ERROR) * baseline_error
+
+
 def check_against_baseline(
     test: ScoredSplit, validation: ScoredSplit, horizon: int, has_season: bool, metric: str
 ) -> dict[str, Any]:
-    """Returns the report's `check`. A forecast fails it only if it is significantly worse than a baseline."""
+    """Returns the report's `check`. A forecast fails it if it is significantly or much worse than a baseline."""
     name = strongest_baseline(test.split, has_season, metric)
     baseline = baseline_forecasts(test.split, has_season)[name]
     validation_baseline = baseline_forecasts(validation.split, has_season)[name]
@@ -142,18 +150,21 @@ def check_against_baseline(
 
     model_metrics = compute_metrics(test.split.truth, test.scores, metric)
     baseline_metrics = compute_metrics(test.split.truth, baseline, metric)
+    # R² is undefined if all test values are equal.
+    shown_metric = metric if metric in model_metrics else "mse"
+    score = model_metrics[shown_metric]
+    baseline_score = baseline_metrics[shown_metric]
+
     differs = abs(test.scores - baseline).mean() > ROUNDING_ERROR * abs(test.split.truth).mean()
     if differs and advantage.value > margin:
         verdict, relation = "better", "is significantly better than"
     elif differs and advantage.value < -margin:
         verdict, relation = "worse", "is significantly worse than"
+    elif differs and is_far_behind(shown_metric, score, baseline_score):
+        verdict, relation = "worse", "is much worse than"
     else:
         verdict, relation = "tie", "does not differ significantly from"
 
-    # R² is undefined if all test values are equal.
-    shown_metric = metric if metric in model_metrics else "mse"
-    score = model_metrics[shown_metric]
-    baseline_score = baseline_metrics[shown_metric]
     return {
         "passed": verdict != "worse",
         "verdict": verdict,
