@@ -58,7 +58,7 @@ fn assert_warns(folder: &Path, line: &str, expected: &str) {
 }
 
 #[test]
-fn a_model_that_its_program_marks_is_never_deployed_without_a_warning() {
+fn a_model_that_its_program_marks_is_deployed_only_with_a_flag() {
     let folder = &*new_scratch_dir();
     let _cluster_process = cluster_up_with_slots(&folder.join("c"), 2, &[]);
     let run_json =
@@ -78,7 +78,9 @@ fn a_model_that_its_program_marks_is_never_deployed_without_a_warning() {
     let warning = "model `churn:1` failed its check: it only guesses";
     assert_warns(folder, "register weak --group churn --alias best", warning);
     assert_warns(folder, "models churn", warning);
-    assert_warns(folder, "deploy churn@best", warning);
+    let stderr = run_cli(folder, "deploy churn@best").expect_code(2).stderr;
+    assert!(stderr.contains(warning) && stderr.contains("--allow-failed-check"), "{stderr}");
+    assert_warns(folder, "deploy churn@best --allow-failed-check", warning);
     assert_eq!(run_json("get endpoint churn")["status"]["warnings"], json!([warning]));
     assert_warns(
         folder,

@@ -69,6 +69,9 @@ pub struct DeployArgs {
     /// port 0 means any free port.
     #[arg(long, default_value = "0.0.0.0:0")]
     pub listen: SocketAddr,
+    /// Deploy the model even if it failed its quality check.
+    #[arg(long)]
+    pub allow_failed_check: bool,
     #[command(flatten)]
     elasticity: serverless::ScalingFlags,
     #[command(flatten)]
@@ -161,7 +164,13 @@ pub async fn deploy(global: &GlobalArgs, args: &DeployArgs) -> Result<()> {
         // `true` is `is_cluster_running`.
         let model = models::resolve_ready_version(global, &client, &args.model, true).await?;
         args.many.check_limits_apply(&model.id(), &model.fact)?;
-        print_warnings(model.fact.failed_check_warning(model.id()));
+        let failed_check = model.fact.failed_check_warning(model.id());
+        if let Some(message) = failed_check.as_ref().filter(|_| !args.allow_failed_check) {
+            return Err(CliError::usage(output::sanitize(message)).with_hint(
+                "deploy a version that passed, or add --allow-failed-check to deploy this one",
+            ));
+        }
+        print_warnings(failed_check);
         model.id()
     };
     let name = name.unwrap_or_else(|| model.name.clone());

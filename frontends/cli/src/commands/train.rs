@@ -633,7 +633,7 @@ impl<'a> TrainingPlan<'a> {
             Some(line) => (true, line, "deploy it anyway"),
             None if !document["failed_check"].is_null() => (
                 endpoint.is_null(),
-                format!("cluster deploy {name}"),
+                format!("cluster deploy {name} --allow-failed-check"),
                 "serve the model, although it failed its check",
             ),
             None => (endpoint.is_null(), format!("cluster deploy {name}"), "serve the model"),
