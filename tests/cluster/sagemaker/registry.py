@@ -91,6 +91,13 @@ clone = sagemaker.create_model_package(ModelPackageName="clone", SourceUri=secon
 clone_spec = describe(clone["ModelPackageArn"])["InferenceSpecification"]
 same(clone_spec, describe(second_arn)["InferenceSpecification"])
 sagemaker.delete_model_package(ModelPackageName=clone["ModelPackageArn"])
+missing_arn = second_arn.split(":model-package/")[0] + ":model/no-such-model"
+try:
+    sagemaker.create_model_package(ModelPackageName="orphan", SourceUri=missing_arn)
+except sagemaker.exceptions.ClientError as error:
+    assert "no-such-model" in str(error), error
+else:
+    raise AssertionError("a package was created from a model that does not exist")
 
 card = {"ModelCardContent": "{}", "ModelCardStatus": "PendingReview"}
 for name, value in card.items():

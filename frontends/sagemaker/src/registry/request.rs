@@ -49,11 +49,10 @@ pub(crate) async fn build_package_apply(
     caller: &ApiCaller,
     request: &Value,
 ) -> Result<ApplyRequest> {
-    // A source that cannot be copied, such as a model on AWS, stays a plain reference.
-    match translate_with_source(api, caller, request).await {
-        Ok(Some(apply)) => Ok(apply),
-        Err(error) if error.is_temporary() => Err(error),
-        Ok(None) | Err(_) => translate_create_request(api, request).await,
+    // A source outside this cluster, such as a model on AWS, stays a plain reference.
+    match translate_with_source(api, caller, request).await? {
+        Some(apply) => Ok(apply),
+        None => translate_create_request(api, request).await,
     }
 }
 
