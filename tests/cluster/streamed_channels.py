@@ -60,10 +60,11 @@ def many_objects():
     (mounts,) = folder.glob("c/*/scratch/mounts")
     assert not list(mounts.iterdir())
 
-    server.objects[f"small/{'x' * 201}.csv"] = GeneratedObject(1)
+    long_name = f"{'x' * 251}.csv"
+    server.objects[f"small/{long_name}"] = GeneratedObject(1)
     result = run_script(["--data", "in=s3://generated/small", *STREAM], "ls $CLUSTER_DATA_IN")
     assert "downloading it, because it is small" in result.stderr, result
-    assert re.search(f"renamed 1 file, .* to `{result.stdout.strip()}`", result.stderr), result
+    assert result.stdout.strip() == long_name, result
 
 
 def links_during_an_outage():

@@ -1,17 +1,18 @@
 //! Maps object keys to local file names.
 //!
-//! A file is named after its key where possible. Otherwise (an empty or overlong name, or an object
-//! `train` next to a folder `train/`), a number is inserted before the extension:
-//! `train!000001.csv`. Numbers are assigned in key order, so these files keep their order. Names
-//! are unique and never point outside the folder.
+//! A file is named after its key where possible. Otherwise (an empty name, or an object `train`
+//! next to a folder `train/`), a number is inserted before the extension: `train!000001.csv`.
+//! Numbers are assigned in key order, so these files keep their order. Names are unique and never
+//! point outside the folder. An overlong name is numbered too, but a job's channel refuses it.
 
 use std::path::PathBuf;
 
 use super::file_list::ObjectList;
 
-/// The longest name that is left unchanged. With a number and an extension, it must still fit in
-/// 255 bytes.
-pub(super) const MAX_NAME_BYTES: usize = 200;
+/// The longest name that file systems allow.
+pub(super) const MAX_NAME_BYTES: usize = 255;
+/// The longest stem of a numbered name, which leaves room for the number and the extension.
+const MAX_STEM_BYTES: usize = 200;
 /// The longest extension, such as `.tokenized.jsonl.gz`.
 const MAX_EXTENSION_BYTES: usize = 24;
 
@@ -119,7 +120,7 @@ fn split_extension(name: &str) -> (String, &str) {
         name.ceil_char_boundary(name.len().saturating_sub(MAX_EXTENSION_BYTES).max(1));
     let dot = name.get(search_start..).and_then(|end_of_name| end_of_name.find('.'));
     let (stem, extension) = name.split_at(dot.map_or(name.len(), |dot| search_start + dot));
-    let stem = &stem[..stem.floor_char_boundary(MAX_NAME_BYTES)];
+    let stem = &stem[..stem.floor_char_boundary(MAX_STEM_BYTES)];
     (stem.replace('\0', ""), extension)
 }
 
@@ -148,7 +149,9 @@ mod tests {
 
     #[test]
     fn valid_file_names_are_unchanged() {
+        let longest_name = "n".repeat(MAX_NAME_BYTES);
         let keys = [
+            longest_name.as_str(),
             "_SUCCESS",
             ".DS_Store",
             "100%",

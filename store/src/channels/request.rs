@@ -94,10 +94,18 @@ impl ChannelRequest<'_> {
         let listing =
             self.list_with(ListOptions { on_progress: &on_progress, ..ListOptions::compact() })?;
 
+        let has_long_name = |key: &str| key.split('/').any(|name| name.len() > MAX_NAME_BYTES);
+        if let Some(file) = listing.files.renamed().find(|file| has_long_name(&file.object.key)) {
+            return Err(ChannelError::Invalid(format!(
+                "channels.{}: `{}` has a name of more than {MAX_NAME_BYTES} bytes, which no file \
+                 can have: copy the object to a shorter key, or leave it out of the channel",
+                self.name, file.object.key
+            )));
+        }
         if let Some(example) = listing.files.renamed().next() {
             eprintln!(
-                "channel {}: renamed {}, such as `{}` to `{}`: a name must have 1 to \
-                 {MAX_NAME_BYTES} bytes, and cannot be both a file and a folder",
+                "channel {}: renamed {}, such as `{}` to `{}`: a name cannot be empty, or be \
+                 both a file and a folder",
                 self.name,
                 format_count(listing.files.renamed().len(), "file"),
                 example.object.key,
