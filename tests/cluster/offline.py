@@ -57,12 +57,9 @@ def check_offline_rejections() -> None:
             cluster.ask("run", "--env=COHORT_OFFLINE=0", "printenv", *names), "1\n1\n1\n"
         )
 
-    unconfigured_cluster = bench["OfflineCluster"](binary, folder / "forgotten", OFFLINE_SETTINGS)
-    assert_contains(
-        unconfigured_cluster.ask("run", "--local", "true"),
-        "is not offline",
-        "--config cluster.toml",
-    )
+    # Without --config, the cluster.toml in the current folder applies.
+    implicit_cluster = bench["OfflineCluster"](binary, folder / "implicit", OFFLINE_SETTINGS)
+    assert_contains(implicit_cluster.ask("run", "--local", "printenv", "COHORT_OFFLINE"), "1\n")
 
     for name, settings in [
         ("notices", '[worker.notices]\nsources = ["aws"]\n'),

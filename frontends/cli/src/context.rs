@@ -2,6 +2,7 @@
 //! `cluster up` or `cluster login` wrote.
 
 mod folder;
+mod settings_file;
 
 use std::path::{Path, PathBuf};
 
@@ -14,6 +15,7 @@ use serde::{Deserialize, Serialize};
 use store::Credential;
 
 pub use self::folder::cluster_dir;
+pub use self::settings_file::find_settings_file;
 use crate::args::GlobalArgs;
 use crate::error::{CliError, Result};
 use crate::slow_cluster;

@@ -200,15 +200,6 @@ impl EmbeddedCluster {
                 .with_hint("for another cluster, choose another folder with --dir"));
         }
 
-        if options.config_file.is_none()
-            && !options.is_read_only
-            && !api::offline::is_offline()
-            && ClusterConfig::load(Path::new("cluster.toml")).is_ok_and(|it| it.cluster.offline)
-        {
-            eprintln!(
-                "warning: this cluster is not offline, because ./cluster.toml is only used with `--config cluster.toml`"
-            );
-        }
         if !options.is_read_only {
             warn_about_unused_tls(&options.config.tls, &dir, options.is_temporary);
         }

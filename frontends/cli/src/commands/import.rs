@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use algorithms::WeightFile;
 use algorithms::import::{self, HubSource, WeightFormat};
 use api::Name;
-use api::config::{ClusterConfig, StoreSection};
+use api::config::StoreSection;
 use api::protocol::events::ModelArtifact;
 use api::records::KIND_MODEL;
 use client::ClusterClient;
@@ -20,7 +20,8 @@ use store::{FileTree, Store, import_weights, keys, model_files};
 
 use crate::args::{GlobalArgs, ImportArgs, WeightFormatArg};
 use crate::context::{
-    CLIENT_FILE, ClusterAccess, KEY_VARIABLE, LOGIN_FILE, cluster_dir, login_folder,
+    CLIENT_FILE, ClusterAccess, KEY_VARIABLE, LOGIN_FILE, cluster_dir, find_settings_file,
+    load_config, login_folder,
 };
 use crate::embedded::{EmbeddedCluster, EmbeddedOptions};
 use crate::error::{CliError, ErrorContext, Result};
@@ -135,11 +136,16 @@ fn dir_without_cluster(global: &GlobalArgs) -> Option<PathBuf> {
 
 /// Initializes a stopped cluster in `dir`, so that it can hold models.
 async fn create_cluster(global: &GlobalArgs, dir: PathBuf) -> Result<()> {
+    let global = GlobalArgs { config: find_settings_file(None)?, ..global.clone() };
+    let settings = match global.config {
+        Some(_) => "the settings in ./cluster.toml",
+        None => "a folder as its store",
+    };
     eprintln!(
-        "creating a cluster in `{}` for the model, with one coordinator and a folder as its store; `cluster up` starts it",
+        "creating a cluster in `{}` for the model, with one coordinator and {settings}; `cluster up` starts it",
         dir.display()
     );
-    let options = EmbeddedOptions::local(global, dir, ClusterConfig::default(), 0);
+    let options = EmbeddedOptions::local(&global, dir, load_config(&global)?, 0);
     let mut embedded = EmbeddedCluster::start(EmbeddedOptions { workers: 0, ..options }).await?;
     let access = embedded.access.clone();
     embedded.supervise(async { Ok(access.connect().await?.status().await?) }).await?;

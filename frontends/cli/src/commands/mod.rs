@@ -451,8 +451,25 @@ pub enum Command {
     TableReader,
 }
 
+/// Makes `cluster up` and commands with --local use ./cluster.toml if there is no --config.
+fn default_to_settings_file(cli: &mut Cli) -> Result<()> {
+    let dir = match cli.command {
+        _ if cli.global.config.is_some() || !cli.global.own_cluster.0 => return Ok(()),
+        Command::Join(_)
+        | Command::Restore(_)
+        | Command::Coordinator(_)
+        | Command::Worker(_)
+        | Command::Bench(_) => return Ok(()),
+        Command::Up(_) => Some(crate::context::cluster_dir(&cli.global)),
+        _ => cli.global.dir.clone(),
+    };
+    cli.global.config = crate::context::find_settings_file(dir.as_deref())?;
+    Ok(())
+}
+
 /// Runs the parsed command to completion.
-pub async fn run(cli: Cli) -> Result<()> {
+pub async fn run(mut cli: Cli) -> Result<()> {
+    default_to_settings_file(&mut cli)?;
     let global = &cli.global;
 
     // Loading the cluster's settings also sets offline mode, which must happen before any download.

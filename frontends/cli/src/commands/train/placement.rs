@@ -13,8 +13,8 @@ use tokio_stream::StreamExt;
 use crate::args::{GlobalArgs, UpArgs};
 use crate::commands::up;
 use crate::context::{
-    CLIENT_FILE, ClusterAccess, KEY_VARIABLE, LOGIN_FILE, cluster_dir, is_running, login_folder,
-    read_config,
+    CLIENT_FILE, ClusterAccess, KEY_VARIABLE, LOGIN_FILE, cluster_dir, find_settings_file,
+    is_running, login_folder, read_config,
 };
 use crate::embedded::EmbeddedOptions;
 use crate::error::{CliError, Result};
@@ -51,6 +51,10 @@ pub(super) fn embedded_cluster_options(
     }
     let ClusterAccess { config: config_file, coordinators, .. } =
         previous_access.unwrap_or_default();
+    let config_file = match config_file {
+        Some(file) => Some(file),
+        None => find_settings_file(Some(&dir))?,
+    };
     let config =
         config_file.as_deref().map_or_else(|| Ok(ClusterConfig::default()), read_config)?;
 
