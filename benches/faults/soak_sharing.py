@@ -103,16 +103,15 @@ class Adoptions(StreamingJobs):
         self.stopped_statuses[number] = self.stop_after_checkpoint(name)
         self.wait_for_description(name)
 
-        reference = name
-        if number % 2:
-            # The id differs from the name if the job was submitted during a store outage.
-            reference = "@" + self.cluster.ask(f"get job {name}")[-1]["id"]
+        # The id differs from the name if the job was submitted during a store outage.
+        original = "@" + self.cluster.ask(f"get job {name}")[-1]["id"]
+        reference = original if number % 2 else name
 
         # While roles are on, only an administrator may adopt a run.
         self.second_cluster.ask(f"resume {reference}", user="admin")
 
         if self.keeps_original(number):
-            self.cluster.ask(f"resume {name}")
+            self.cluster.ask(f"resume {original}")
         else:
             self.cluster.ask(f"delete --kind job {name}")
         self.acknowledge(number)

@@ -46,6 +46,9 @@ pub struct StoredRun {
     /// The run's last generation. The generation increases each time the ranks form a new process
     /// group.
     pub generation: Generation,
+    /// For an adopted run, the last generation before the adoption.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub adopted_generation: Option<Generation>,
     /// Complete checkpoints from this generation onwards are valid, even if `checkpoints` does not
     /// list them.
     pub oldest_open_generation: Generation,

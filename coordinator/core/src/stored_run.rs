@@ -2,6 +2,8 @@
 //! (continue) a run. Also resolves names to stored runs, and checks whether new settings can
 //! continue one.
 
+mod copies;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use api::ids::Name;
@@ -12,6 +14,7 @@ use api::spec::WorkloadSpec;
 use api::spec::command::{COLD_VARIABLE, CommandSpec, HANG_MIN_VARIABLE};
 use serde_json::{Value, json};
 
+pub use self::copies::further_copy;
 use crate::records::Records;
 use crate::retention::{checkpoint_policy, oldest_open_generation};
 use crate::store_move::StoreBase;
@@ -95,6 +98,9 @@ pub fn describe_run(records: &Records, run: Workload<WorkloadSpec>) -> Option<St
     }
     status.tracking.datasets.retain(|dataset| dataset.digest_coverage().is_some());
 
+    let adopted_generation =
+        tags.contains_key(ADOPTED_FROM_TAG).then_some(status.adopted_generation);
+
     Some(StoredRun {
         format: StoredRun::FORMAT,
         cluster: store_base.marker,
@@ -107,6 +113,7 @@ pub fn describe_run(records: &Records, run: Workload<WorkloadSpec>) -> Option<St
         state: if status.phase.is_terminal() { status.phase } else { Phase::Running },
         submitted_ms: status.submitted_ms,
         generation: status.generation,
+        adopted_generation,
         oldest_open_generation: oldest_open_generation(&spec, &status),
         spec,
         secrets,
@@ -184,42 +191,27 @@ fn remove_request_secrets(request: &mut Value) {
     }
 }
 
-/// Given the stored runs that share a name, returns those that the name can refer to: the newest
-/// per cluster and project, unless another cluster has continued it.
+/// Given the stored runs that share a name, returns those that the name can refer to, newest first:
+/// the newest run per cluster and project, or the copy of it that has come furthest.
 pub fn adoption_candidates(mut runs: Vec<StoredRun>) -> Vec<StoredRun> {
     let continued_ids: BTreeSet<String> =
         runs.iter().filter_map(|run| run.tags.get(ADOPTED_FROM_TAG).cloned()).collect();
 
     runs.sort_by_key(|run| std::cmp::Reverse(run.submitted_ms));
+    let mut candidates: Vec<&StoredRun> = runs.iter().collect();
     let mut seen_origins = BTreeSet::new();
-    runs.retain(|run| seen_origins.insert((run.cluster.clone(), run.project.clone())));
-    runs.retain(|run| !continued_ids.contains(run.id.as_str()));
+    candidates.retain(|run| seen_origins.insert((run.cluster.clone(), run.project.clone())));
+    // The last copy in a chain of adoptions represents the whole chain.
+    candidates.retain(|run| !continued_ids.contains(run.id.as_str()));
 
     // If the newest run is an adoption, the user has already chosen its source over the project's
-    // older runs. Drop those, but keep other adoptions of the same source.
-    let adopted_id = runs.first().and_then(|newest| newest.tags.get(ADOPTED_FROM_TAG)).cloned();
-    if let Some(adopted_id) = adopted_id {
-        let project = runs[0].project.clone();
-        runs.retain(|run| {
-            run.project != project || run.tags.get(ADOPTED_FROM_TAG) == Some(&adopted_id)
-        });
+    // older runs.
+    if let Some(newest) = candidates.first().copied()
+        && newest.tags.contains_key(ADOPTED_FROM_TAG)
+    {
+        candidates.retain(|run| run.project != newest.project || run.id == newest.id);
     }
-    runs
-}
-
-/// Returns the last run in the chain of adoptions that begins with the run `id`. `runs` are sorted
-/// newest first.
-pub fn latest_continuation(mut runs: Vec<StoredRun>, id: &Name) -> Option<StoredRun> {
-    let mut last: Option<StoredRun> = None;
-    loop {
-        let parent = last.as_ref().map_or(id, |run| &run.id).to_string();
-        let Some(index) =
-            runs.iter().position(|run| run.tags.get(ADOPTED_FROM_TAG) == Some(&parent))
-        else {
-            return last;
-        };
-        last = Some(runs.remove(index));
-    }
+    copies::furthest_copies(&runs, &candidates)
 }
 
 /// Describes each changed setting that would make a continued run a mixture of two configurations.

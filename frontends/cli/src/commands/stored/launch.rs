@@ -130,8 +130,8 @@ impl Launcher<'_> {
         Ok(is_match.then_some(record))
     }
 
-    /// Finds the stored run in which another cluster continued `record`, if `record` ended here
-    /// without success.
+    /// Finds the stored run in which another cluster has come further than `record`, if `record`
+    /// ended here without success.
     async fn find_continuation(
         &self,
         record: &Workload<WorkloadSpec>,
@@ -140,10 +140,7 @@ impl Launcher<'_> {
             return Ok(None);
         }
 
-        let listing =
-            lookup::search_runs(self.client, RunFilter::Name(stored_run::stored_name(record)))
-                .await?;
-        match stored_run::latest_continuation(listing.runs, &record.id) {
+        match lookup::find_further_copy(self.client, record).await? {
             Some(run) if !record.status.phase.is_terminal() => {
                 eprintln!(
                     "warning: another cluster has continued `{}` as @{} ({}); to continue from there, stop it here and repeat this command",

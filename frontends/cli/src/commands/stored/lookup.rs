@@ -1,9 +1,9 @@
 //! Resolves a name or id to a *stored run*: a run that another cluster left in the store.
 
-use api::ExitClass;
 use api::protocol::command::Command;
 use api::protocol::stored::{RunFilter, StoredRun, StoredRuns};
-use api::records::Phase;
+use api::records::{Phase, Workload};
+use api::{ExitClass, WorkloadSpec};
 use client::ClusterClient;
 use coordinator_core::stored_run;
 
@@ -37,6 +37,15 @@ pub async fn find_candidates(client: &ClusterClient, filter: RunFilter) -> Resul
         );
     }
     Ok(stored_run::adoption_candidates(listing.runs))
+}
+
+/// Returns the stored run in which another cluster has come further than this cluster's `record`.
+pub async fn find_further_copy(
+    client: &ClusterClient,
+    record: &Workload<WorkloadSpec>,
+) -> Result<Option<StoredRun>> {
+    let listing = search_runs(client, RunFilter::Name(stored_run::stored_name(record))).await?;
+    Ok(stored_run::further_copy(&listing.runs, record))
 }
 
 /// Returns the only candidate, if any. Fails if there are several.

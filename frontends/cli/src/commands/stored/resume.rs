@@ -36,6 +36,7 @@ pub async fn resume_from_store(
                 CliError::usage(message).with_hint("`cluster run --resume` can change both")
             );
         }
+        check_no_further_copy(client, &args.name).await?;
         return Ok(None);
     }
 
@@ -89,6 +90,34 @@ async fn has_record(client: &ClusterClient, name: &str) -> Result<bool> {
         }
     }
     Ok(false)
+}
+
+/// Asks the user to choose if another cluster has come further with this cluster's run `name`. An
+/// `@ID` is such a choice.
+async fn check_no_further_copy(client: &ClusterClient, name: &str) -> Result<()> {
+    if name.starts_with('@') {
+        return Ok(());
+    }
+
+    for kind in [KIND_JOB, KIND_COMMAND] {
+        let Ok(record) = client.workload(kind, name).await else { continue };
+        // A leader without a marker runs an earlier release, which cannot search the store.
+        if !record.status.phase.is_terminal() || client.whoami().await?.cluster_marker.is_none() {
+            break;
+        }
+        let Some(copy) = lookup::find_further_copy(client, &record).await? else { break };
+
+        let message = format!(
+            "another cluster has continued `{name}` as @{} ({}), and the run here is not ahead of it",
+            copy.id,
+            lookup::format_progress(&copy)
+        );
+        return Err(CliError::new(ExitClass::Conflict, message).with_hint(format!(
+            "`cluster resume @{}` continues that run, and `cluster resume @{}` the one here",
+            copy.id, record.id
+        )));
+    }
+    Ok(())
 }
 
 async fn find_stored_run(client: &ClusterClient, name_or_id: &str) -> Result<Option<StoredRun>> {

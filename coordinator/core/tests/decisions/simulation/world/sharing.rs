@@ -99,6 +99,7 @@ impl World {
             spec,
             secrets: Default::default(),
             generation: ADOPTED_GENERATION,
+            adopted_generation: None,
             oldest_open_generation: ADOPTED_GENERATION,
             checkpoints: vec![checkpoint],
             fingerprint: None,
