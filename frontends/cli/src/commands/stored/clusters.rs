@@ -109,9 +109,11 @@ pub(super) async fn delete_cluster(global: &GlobalArgs, args: &DeleteClusterArgs
         CliError::new(ExitClass::NotFound, message).with_hint("`cluster store clusters` lists them")
     })?;
 
-    let objects =
-        announce_if_slow("the list of its runs", OwnedObjects::find(&store, other)).await?;
+    let stored_runs = announce_if_slow("the list of stored runs", read_stored_runs(&store)).await?;
+    let search = OwnedObjects::find(&store, other, &stored_runs);
+    let objects = announce_if_slow("the list of its runs", search).await?;
     check_unused(&client, &objects).await?;
+    check_unused_by_stored_runs(&stored_runs, other, &objects)?;
     if other.heartbeat.is_none() {
         eprintln!("note: its release did not record which runs it owns, so these stay in `jobs/`");
     }
@@ -169,9 +171,6 @@ async fn check_dead(store: &Store, other: &OtherCluster, force: bool) -> Result<
 /// fine-tunes.
 async fn check_unused(client: &ClusterClient, objects: &OwnedObjects) -> Result<()> {
     let store_uri = client.whoami().await?.store_uri;
-    let store_prefix = format!("{}/", store_uri.trim_end_matches('/'));
-    let would_be_deleted =
-        |uri: &&String| uri.strip_prefix(&store_prefix).is_some_and(|key| objects.contains(key));
 
     for kind in [KIND_JOB, KIND_COMMAND] {
         let runs: Vec<Workload<WorkloadSpec>> = client.records(kind, Vec::new()).await?;
@@ -184,8 +183,7 @@ async fn check_unused(client: &ClusterClient, objects: &OwnedObjects) -> Result<
             return Err(CliError::new(ExitClass::Conflict, message));
         }
         for run in runs.iter().filter(|run| run.status.phase != Phase::Succeeded) {
-            if let Some(uri) = super::data::channel_uris(&run.spec).values().find(would_be_deleted)
-            {
+            if let Some(uri) = objects.find_input(&run.spec, &store_uri) {
                 let message =
                     format!("`{}` still needs `{uri}`: let it finish, or delete it first", run.id);
                 return Err(CliError::new(ExitClass::Conflict, output::sanitize(&message)));
@@ -204,6 +202,40 @@ async fn check_unused(client: &ClusterClient, objects: &OwnedObjects) -> Result<
     Ok(())
 }
 
+/// Fails if an unfinished run of a third cluster needs one of the objects in order to resume.
+fn check_unused_by_stored_runs(
+    stored_runs: &[StoredRun],
+    owner: &OtherCluster,
+    objects: &OwnedObjects,
+) -> Result<()> {
+    for run in stored_runs {
+        if run.cluster == owner.mark || run.state == Phase::Succeeded {
+            continue;
+        }
+        if let Some(uri) = objects.find_input(&run.spec, &run.store_uri) {
+            let cluster = tag_from_marker(&run.cluster);
+            let message = format!(
+                "the stored run @{} of cluster {cluster} needs `{uri}` to resume: let it finish or \
+                 delete it there, or run `cluster store delete {cluster}` first",
+                run.id
+            );
+            return Err(CliError::new(ExitClass::Conflict, output::sanitize(&message)));
+        }
+    }
+    Ok(())
+}
+
+/// Reads the run descriptions of all clusters, except damaged ones.
+async fn read_stored_runs(store: &Store) -> Result<Vec<StoredRun>> {
+    let read_run = async |object: store::ObjectInfo| {
+        let json = store.get(&object.key).await?;
+        Ok::<_, StoreError>(serde_json::from_slice::<StoredRun>(&json).ok())
+    };
+    let reads = stream::iter(store.list(keys::RUNS_FOLDER).await?).map(read_run);
+    let runs: Vec<_> = reads.buffered(MAX_CONCURRENT_READS).try_collect().await?;
+    Ok(runs.into_iter().flatten().collect())
+}
+
 /// The objects that are known to belong to one cluster.
 struct OwnedObjects {
     /// The short form of the cluster's marker, which appears in its object keys.
@@ -215,7 +247,7 @@ struct OwnedObjects {
 }
 
 impl OwnedObjects {
-    async fn find(store: &Store, owner: &OtherCluster) -> Result<Self> {
+    async fn find(store: &Store, owner: &OtherCluster, stored_runs: &[StoredRun]) -> Result<Self> {
         let id_if_owned = async |id: String| {
             let claimant = ownership::id_owner(store, &id).await?;
             Ok::<_, StoreError>((claimant.as_ref() == Some(&owner.mark)).then_some(id))
@@ -223,14 +255,10 @@ impl OwnedObjects {
         let claims = stream::iter(ownership::claimed_ids(store).await?).map(id_if_owned);
         let claimed_ids: Vec<_> = claims.buffered(MAX_CONCURRENT_READS).try_collect().await?;
 
-        let run_id_if_owned = async |object: store::ObjectInfo| {
-            let run = serde_json::from_slice::<StoredRun>(&store.get(&object.key).await?).ok();
-            Ok::<_, StoreError>(
-                run.filter(|run| run.cluster == owner.mark).map(|run| run.id.to_string()),
-            )
-        };
-        let runs = stream::iter(store.list(keys::RUNS_FOLDER).await?).map(run_id_if_owned);
-        let described_ids: Vec<_> = runs.buffered(MAX_CONCURRENT_READS).try_collect().await?;
+        let described_ids = stored_runs
+            .iter()
+            .filter(|run| run.cluster == owner.mark)
+            .map(|run| run.id.to_string());
 
         // The heartbeat lists the cluster's folders. Validate them, so that a damaged heartbeat
         // cannot cause a shared folder to be deleted.
@@ -238,7 +266,7 @@ impl OwnedObjects {
         let heartbeat_folders = owner.heartbeat.iter().flat_map(|beat| beat.folders.clone());
         Ok(Self {
             tag: owner.cluster.clone(),
-            ids: claimed_ids.into_iter().chain(described_ids).flatten().collect(),
+            ids: claimed_ids.into_iter().flatten().chain(described_ids).collect(),
             folders: heartbeat_folders
                 .filter(is_single_cluster_folder)
                 .chain([keys::images(&owner.mark), keys::prepared_data(&owner.mark)])
@@ -248,6 +276,14 @@ impl OwnedObjects {
 
     fn contains(&self, key: &str) -> bool {
         keys::workload_id(key).is_some_and(|id| self.ids.contains(id)) || has_tag(key, &self.tag)
+    }
+
+    /// Returns the URI of a run's base model or data, if it is among the objects.
+    fn find_input(&self, spec: &WorkloadSpec, store_uri: &str) -> Option<String> {
+        let store_prefix = format!("{}/", store_uri.trim_end_matches('/'));
+        super::data::channel_uris(spec)
+            .into_values()
+            .find(|uri| uri.strip_prefix(&store_prefix).is_some_and(|key| self.contains(key)))
     }
 
     /// Deletes the objects. Run descriptions go last, so that a retry still finds the runs.
@@ -263,5 +299,24 @@ impl OwnedObjects {
             store.remove_empty_folders(&keys::workload(&id));
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_base_model_among_the_objects_is_found() {
+        let text = "name = 'lora'\nalgorithm = 'transformer'\nstop.max_steps = 1\n";
+        let mut job = api::JobSpec::parse(text, "job.toml", "/".as_ref(), &[]).expect("a job");
+        let uri = "s3://store/jobs/base/model/g1".to_owned();
+        job.channels.insert("model".into(), api::job::Channel::new(uri.clone()));
+        let spec = WorkloadSpec::from(job);
+
+        let ids = BTreeSet::from(["base".to_owned()]);
+        let objects = OwnedObjects { tag: "3fa9c1d2".into(), ids, folders: Vec::new() };
+        assert_eq!(objects.find_input(&spec, "s3://store/"), Some(uri));
+        assert_eq!(objects.find_input(&spec, "s3://other"), None);
     }
 }
