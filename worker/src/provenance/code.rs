@@ -34,6 +34,21 @@ const SECRET_SUBSTRINGS: [&str; 3] = ["secret", "credential", "cluster.toml"];
 /// A file whose name has one of these words may hold secrets, unless it is code.
 const SECRET_WORDS: [&str; 9] =
     ["apikey", "key", "keys", "p12", "password", "passwords", "pem", "pfx", "token"];
+/// Files in which common tools keep passwords.
+const SECRET_FILES: [&str; 8] = [
+    ".envrc",
+    ".netrc",
+    ".npmrc",
+    ".pgpass",
+    ".pypirc",
+    ".s3cfg",
+    ".docker/config.json",
+    ".kube/config",
+];
+/// Tables, whose names often have words such as `key` and `token`.
+const TABLE_EXTENSIONS: [&str; 3] = ["csv", "jsonl", "tsv"];
+/// The binary formats that hold keys.
+const KEY_STORE_EXTENSIONS: [&str; 2] = ["p12", "pfx"];
 /// A larger file, or a folder with more entries, is treated as data.
 const MAX_FILE_BYTES: u64 = 1 << 20;
 const MAX_FOLDER_ENTRIES: usize = 1_000;
@@ -99,7 +114,7 @@ pub(super) fn list_code_files(
             && metadata.is_file()
             && metadata.len() <= MAX_FILE_BYTES
             && (is_known || is_config_file(folder, path))
-            && !may_be_secret(folder, path, &metadata, is_code)
+            && !may_be_secret(folder, path)
             && tree.add_path(folder, path).is_ok()
         {
             bytes += metadata.len();
@@ -127,24 +142,42 @@ fn is_config_file(folder: &Path, path: &Path) -> bool {
         })
 }
 
-/// Returns whether a file may hold secrets. Errs on the side of caution, because the user did not
-/// request the snapshot and others may be able to read the store.
-fn may_be_secret(folder: &Path, path: &Path, metadata: &Metadata, is_code: bool) -> bool {
-    let relative_path = path.strip_prefix(folder).unwrap_or(path).to_string_lossy().to_lowercase();
-    let mut words =
-        relative_path.rsplit('/').take(1).flat_map(|name| name.split(['.', '-', '_', ' ']));
-    let has_secret_name =
-        relative_path.ends_with(".env") || words.any(|word| SECRET_WORDS.contains(&word));
-    let is_owner_only = |metadata: &Metadata| metadata.mode() & 0o044 == 0;
-    let has_private_key =
-        |text: Vec<u8>| String::from_utf8_lossy(&text).contains("PRIVATE KEY-----");
+/// Returns whether a file in `folder` may hold secrets, and so must not be copied to the store,
+/// which others may be able to read. Large and binary files count as data.
+pub fn may_be_secret(folder: &Path, path: &Path) -> bool {
+    let Ok(metadata) = path.metadata() else { return false };
+    if !metadata.is_file() || metadata.len() > MAX_FILE_BYTES {
+        return false;
+    }
+    let Ok(bytes) = fs::read(path) else { return true };
 
-    SECRET_SUBSTRINGS.iter().any(|text| relative_path.contains(text))
-        || has_secret_name && !is_code
-        || is_owner_only(metadata)
-            && !is_code
-            && !folder.metadata().is_ok_and(|it| is_owner_only(&it))
-        || fs::read(path).map_or(true, has_private_key)
+    let relative_path = path.strip_prefix(folder).unwrap_or(path).to_string_lossy().to_lowercase();
+    let name = relative_path.rsplit('/').next().unwrap_or_default();
+    let extension = name.rsplit_once('.').map_or("", |(_, extension)| extension);
+    let is_known_file = extension == "env"
+        || name.starts_with(".env.")
+        || KEY_STORE_EXTENSIONS.contains(&extension)
+        || SECRET_FILES.iter().any(|file| Path::new(&relative_path).ends_with(file));
+    if is_known_file || bytes.contains(&0) {
+        return is_known_file;
+    }
+
+    let text = String::from_utf8_lossy(&bytes);
+    if text.contains("PRIVATE KEY-----")
+        || SECRET_SUBSTRINGS.iter().any(|part| relative_path.contains(part))
+    {
+        return true;
+    }
+
+    let is_harmless = CODE_EXTENSIONS.contains(&extension)
+        || TABLE_EXTENSIONS.contains(&extension)
+        || text.starts_with("#!")
+        || text.starts_with("-----BEGIN CERTIFICATE-----");
+    let has_secret_word = name.split(['.', '-', '_', ' ']).any(|word| SECRET_WORDS.contains(&word));
+    let is_owner_only = |metadata: &Metadata| metadata.mode() & 0o044 == 0;
+    let is_more_private_than_folder =
+        is_owner_only(&metadata) && !folder.metadata().is_ok_and(|it| is_owner_only(&it));
+    !is_harmless && (has_secret_word || is_more_private_than_folder)
 }
 
 #[cfg(test)]

@@ -5,10 +5,11 @@ use std::path::{Path, PathBuf};
 
 use api::config::StoreSection;
 use api::spec::command::SourceId;
+use ignore::gitignore::Gitignore;
 use ignore::{DirEntry, Walk, WalkBuilder};
 use indicatif::{ProgressBar, ProgressStyle};
 use store::{FileTree, Store, largest_folders, save_source};
-use worker::{IGNORE_FILE, add_binary_to_code, source_files};
+use worker::{IGNORE_FILE, add_binary_to_code, may_be_secret, source_files};
 
 use crate::args::GlobalArgs;
 use crate::context::{CLIENT_FILE, ClusterAccess, DEFAULT_DIR, LOGIN_FILE};
@@ -86,7 +87,7 @@ pub(super) async fn upload_tree(
     Ok(id?)
 }
 
-/// Lists the files in `folder` to upload, leaving out this cluster's keys.
+/// Lists the files in `folder` to upload, leaving out this cluster's keys and other secrets.
 pub(super) fn list_files_to_upload(folder: &Path, access: &ClusterAccess) -> Result<FileTree> {
     list_files(folder, &cluster_key_folders(access))
 }
@@ -107,7 +108,8 @@ pub(super) fn should_upload(entry: &DirEntry) -> bool {
 
 /// Lists all files except those that `.gitignore` and `.clusterignore` exclude. Also leaves out
 /// likely keys: owner-only files in one of `key_folders`, or in a folder that `cluster certs` or
-/// `cluster login` wrote.
+/// `cluster login` wrote. Other likely secrets are left out unless a `!` line in `.clusterignore`
+/// matches them.
 fn list_files(folder: &Path, key_folders: &[PathBuf]) -> Result<FileTree> {
     list_walked_files(folder, source_files(folder, should_upload), key_folders)
 }
@@ -119,10 +121,12 @@ pub(super) fn list_walked_files(
     key_folders: &[PathBuf],
 ) -> Result<FileTree> {
     let mut tree = FileTree::default();
+    let (user_rules, _) = Gitignore::new(folder.join(IGNORE_FILE));
+    let mut secret_names = Vec::new();
     for entry in walk {
         let entry = entry.map_err(walk_error)?;
         let path = entry.path();
-        let is_secret = || {
+        let is_cluster_key = || {
             // Previous tokens are kept in a subfolder of the key folder, so skip that level to find
             // the key folder.
             let mut parents = path.ancestors().skip(1);
@@ -135,9 +139,25 @@ pub(super) fn list_walked_files(
                     .is_some_and(|parent| key_folders.contains(&parent) || is_key_folder(&parent))
         };
 
-        if entry.depth() > 0 && !is_secret() {
+        if entry.depth() == 0 || is_cluster_key() {
+            continue;
+        }
+
+        let relative_path = path.strip_prefix(folder).unwrap_or(path);
+        if may_be_secret(folder, path) && !user_rules.matched(relative_path, false).is_whitelist() {
+            secret_names.push(format!("`{}`", output::sanitize(&relative_path.to_string_lossy())));
+        } else {
             tree.add_path(folder, path)?;
         }
+    }
+
+    if !secret_names.is_empty() {
+        secret_names.sort();
+        eprintln!(
+            "note: files that may hold secrets are not sent to the cluster: {}; pass a secret with \
+             --secret, or send a file with a line `!NAME` in {IGNORE_FILE}",
+            secret_names.join(", ")
+        );
     }
     Ok(tree)
 }
@@ -175,7 +195,7 @@ mod tests {
             ("sub/model.bin", "\0\u{1}"),
             (".git/config", ""),
             ("tls/token", ""),
-            ("tls/ca.pem", ""),
+            ("tls/ca.pem", "-----BEGIN CERTIFICATE-----"),
             ("keys/token", ""),
             ("keys/token.former/token", ""),
             ("ada/login.json", ""),
@@ -207,5 +227,41 @@ mod tests {
             "train.py",
         ];
         assert_eq!(uploaded_paths, expected);
+    }
+
+    #[test]
+    fn likely_secrets_are_uploaded_only_on_request() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let uploaded = [
+            (IGNORE_FILE, "!.env.example\n!conf/\n"),
+            (".env.example", ""),
+            ("ca.pem", "-----BEGIN CERTIFICATE-----"),
+            ("keys.py", ""),
+            ("secretary/1.jpg", "\0"),
+            ("token_counts.csv", ""),
+        ];
+        let secrets = [
+            (".aws/credentials", ""),
+            (".env", ""),
+            (".env.local", ""),
+            (".netrc", ""),
+            ("client.p12", "\0"),
+            ("conf/prod.env", ""),
+            ("hf-token", ""),
+            ("id_rsa", "-----BEGIN OPENSSH PRIVATE KEY-----"),
+            ("private.yaml", ""),
+        ];
+        for (name, text) in uploaded.into_iter().chain(secrets) {
+            let path = folder.path().join(name);
+            fs::create_dir_all(path.parent().expect("one")).expect("created");
+            fs::write(&path, text).expect("written");
+            let mode = if name == "private.yaml" { 0o600 } else { 0o644 };
+            fs::set_permissions(path, fs::Permissions::from_mode(mode)).expect("set");
+        }
+        fs::set_permissions(folder.path(), fs::Permissions::from_mode(0o755)).expect("set");
+
+        let tree = list_files(folder.path(), &[]).expect("listed");
+        let paths: Vec<&str> = tree.files().map(|(path, _)| path.as_str()).collect();
+        assert_eq!(paths, uploaded.map(|(name, _)| name));
     }
 }
