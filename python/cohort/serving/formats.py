@@ -11,6 +11,7 @@ import re
 from collections.abc import Sequence
 from typing import Any
 
+from ..files import format_list
 from . import tables
 from .tables import RequestError as RequestError  # noqa: PLC0414
 
@@ -159,6 +160,13 @@ def read_numeric_csv(body: bytes, content_type: str, names: Sequence[str]) -> An
     if names and sorted(it for it in table.names if it not in index_columns) == sorted(names):
         return data[:, list(map(table.names.index, names))]
     if table.layout["has_header"]:
+        # With another number of columns, the user's `predict_fn` must be deriving the model's.
+        if len(table.names) == len(names) and not all(map(str.isdecimal, table.names)):
+            raise RequestError(
+                400,
+                f"found the columns {format_list(table.names)}, expected {format_list(names)}: "
+                "rename them, or remove the names and put the columns in that order",
+            )
         tables.notes.append(tables.UNKNOWN_NAMES_NOTE)
     return data
 

@@ -59,12 +59,16 @@ def test_columns_are_found_by_name(serve, kind, body):
     ] == pytest.approx([4050.5])
 
 
-def test_columns_are_matched_by_position_with_a_note_only_if_no_name_matches(serve):
-    for rows in (ROWS.to_numpy(), ROWS):
-        handler = serve(LinearRegression().fit(rows, TARGETS))
-        response, headers = send_request(handler, "x,y\n4,50")
-        assert response == pytest.approx([4050]) and "position" in headers["notes"]
-        assert send_request(handler, "4,50")[1] == {}
+def test_columns_are_matched_by_position_only_if_one_side_has_no_names(serve):
+    handler = serve(LinearRegression().fit(ROWS.to_numpy(), TARGETS))
+    response, headers = send_request(handler, "x,y\n4,50")
+    assert response == pytest.approx([4050]) and "position" in headers["notes"]
+    assert send_request(handler, "4,50")[1] == {}
+
+    handler = serve(LinearRegression().fit(ROWS, TARGETS))
+    assert send_request(handler, "4,50")[1] == {}
+    error = send_request(handler, "x,y\n4,50")[0]
+    assert error.startswith("400") and "`x`, `y`, expected `age`, `net income`" in error
 
     error = send_request(handler, "age,y\n4,50")[0]
     assert error.startswith("400") and "net income" in error
@@ -110,6 +114,7 @@ def test_a_predict_fn_gets_the_columns_in_the_order_of_its_model(serve):
     script = "def predict_fn(rows, model): return rows"
     handler = serve(LinearRegression().fit(ROWS, TARGETS), script)
     assert send_request(handler, "net income,age\n50,4") == ([[4, 50]], {})
+    assert send_request(handler, "earned,years\n50,4")[0].startswith("400 found the columns")
     response, headers = send_request(handler, "id,age,net income\n1,4,50")
     assert response == [[1, 4, 50]] and "positions count" in headers["notes"]
 

@@ -75,8 +75,6 @@ impl HandoverFormat {
             format_column_names(missing),
             format_column_names(&outputs)
         );
-        let has_no_common_names = model_indices.iter().all(Option::is_none)
-            && model_indices.len() >= model.required_columns.len();
         // `is_earlier` marks a flow from format version 4, which matched columns by position only.
         // Such a flow may have renamed a column and still be valid.
         let matches_by_position = |order: Vec<usize>| {
@@ -88,7 +86,7 @@ impl HandoverFormat {
         let is_legacy_positional_match = flow["is_earlier"] == true
             && model.order_for_width(model_indices.len()).is_some_and(matches_by_position);
 
-        if has_no_common_names || is_legacy_positional_match {
+        if is_legacy_positional_match {
             return Ok(Self {
                 accept: ACCEPT_ANY,
                 note: Some(format!("{mismatch}, so positions count")),
@@ -138,14 +136,14 @@ mod tests {
         let negotiate = |names, is_legacy| {
             HandoverFormat::negotiate(&flow_layout(names, "number", is_legacy), &model_layout(true))
         };
-        for (names, is_legacy) in [("c,d", false), ("a,d", true), ("y,a,d", true)] {
+        for (names, is_legacy) in [("c,d", true), ("a,d", true), ("y,a,d", true)] {
             let handover = negotiate(names, is_legacy).expect("by position");
             assert_eq!(handover.accept, ACCEPT_ANY);
             assert!(handover.note.is_some_and(|it| it.ends_with("so positions count")));
         }
 
         for (names, is_legacy) in
-            [("a,d", false), ("d,a", true), ("a,y,d", true), ("a", true), ("c", false)]
+            [("a,d", false), ("d,a", true), ("a,y,d", true), ("a", true), ("c,d", false)]
         {
             let error = negotiate(names, is_legacy).expect_err("no fit");
             assert!(error.contains("`b`, but the flow produces `"), "{error}");

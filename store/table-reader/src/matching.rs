@@ -11,12 +11,21 @@ use crate::source::TableFormat;
 use crate::spelling::NameMatcher;
 use crate::{excerpt, format_names};
 
-/// Renames a file's columns to the model's, matching by name or else by position.
+/// Returns whether a name says only where its column is, as those that pandas and Spark make up.
+fn is_positional_name(name: &str, index: usize) -> bool {
+    let number = name.strip_prefix("_c").unwrap_or(name).parse::<usize>();
+    name.is_empty()
+        || name.starts_with("__index_level_")
+        // An index column before it shifts the number by one.
+        || number.is_ok_and(|number| number == index || number + 1 == index)
+}
+
+/// Renames a file's columns to the model's. They are matched by name if both sides have names, and
+/// otherwise by position.
 fn apply_model_names(
     part: &TablePart,
     names: &mut [String],
     model: &ModelInputs,
-    notes: &mut Vec<String>,
 ) -> Result<(), String> {
     let columns = &model.layout.columns;
     let width = part.width;
@@ -47,6 +56,19 @@ fn apply_model_names(
                 index.into_iter().for_each(|index| name.clone_from(&columns[index].name))
             });
             return Ok(());
+        }
+
+        // Columns with other names may hold anything, in any order.
+        if !header.iter().enumerate().all(|(index, name)| is_positional_name(name, index)) {
+            if part.options.is_lenient {
+                return Ok(());
+            }
+            return Err(format!(
+                "found the columns {}, expected {}: rename them, or remove the names and put the \
+                 columns in that order",
+                format_names(header),
+                required_names()
+            ));
         }
     }
 
@@ -87,14 +109,6 @@ fn apply_model_names(
             })?
         }
     };
-
-    if let Some(header) = part.header.as_ref().filter(|_| model.layout.has_header) {
-        notes.push(format!(
-            "none of the names {} matches the model's columns ({}), so only column positions count",
-            format_names(header),
-            required_names()
-        ));
-    }
 
     names.iter_mut().enumerate().for_each(|(index, name)| *name = placeholder_name(index));
     // For a model without column names, the header can still identify the label.
@@ -163,7 +177,7 @@ pub(crate) fn match_columns<'a>(
         if let Some(model) =
             options.model.as_ref().filter(|_| part.header.is_some() || header.is_none())
         {
-            apply_model_names(part, &mut names, model, &mut part_notes)
+            apply_model_names(part, &mut names, model)
                 .map_err(|error| format!("{}: {error}", part.name))?;
         }
 

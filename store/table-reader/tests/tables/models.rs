@@ -26,7 +26,7 @@ fn request_is_parsed_with_the_training_layout() {
     for (training, body, names, rows, note) in [
         (PLAIN_TRAINING, "Bern,2", "town area", "Bern,2\n", ""),
         (PLAIN_TRAINING, "AREA;Town\n2,5;Bern", "area town", "2.5,Bern\n", "decimal comma"),
-        (PLAIN_TRAINING, "place,size\nBern,2", "town area", "Bern,2\n", "positions count"),
+        (PLAIN_TRAINING, "_c0,_c1\nBern,2", "town area", "Bern,2\n", ""),
         (PLAIN_TRAINING, ",town,area\n0,Bern,2", "_c0 town area", "0,Bern,2\n", ""),
         (
             PLAIN_TRAINING,
@@ -102,6 +102,8 @@ fn request_is_parsed_with_the_training_layout() {
 fn request_that_does_not_fit_the_model_is_rejected() {
     for (training, body, message) in [
         (PLAIN_TRAINING, "Bern", "found 1 columns, expected 2 columns: `town`, `area`"),
+        (PLAIN_TRAINING, "place,size\nBern,2", "columns `place`, `size`, expected `town`, `area`"),
+        (PLAIN_TRAINING, r#"{"place": "Bern", "size": 2}"#, "expected `town`, `area`"),
         (PLAIN_TRAINING, "town,size\nBern,2", "these columns are missing: `area`"),
         (PLAIN_TRAINING, "Bern,big\nBern,2", "`big` (t.csv, line 1), expected a number"),
         (PLAIN_TRAINING, "Bern,1\nBern,2\nBern", "line 3 has 1 cells"),
