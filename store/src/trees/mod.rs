@@ -1,5 +1,6 @@
 //! User folders saved in the store as file trees: source code, job outputs and imported models.
 
+mod conflicts;
 mod failed_check;
 pub(crate) mod import;
 mod links;

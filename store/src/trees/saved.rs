@@ -6,11 +6,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use api::spec::buckets::SAVED_CHECKPOINTS;
+use api::spec::buckets::{SAVED_CHECKPOINTS, SAVED_MODEL, SAVED_OUTPUT};
 use api::spec::command::SourceId;
 use api::{Generation, Name};
 use futures::{FutureExt, StreamExt, TryStreamExt, stream};
 
+use super::conflicts::conflict_copy;
 use crate::store::ObjectInfo;
 use crate::{FileTree, Store, StoreError, TreeEntry, keys};
 
@@ -141,8 +142,9 @@ async fn load_latest(
 
 /// Merges the trees of a generation's hosts, which all started from `base`.
 ///
-/// If several hosts changed a file, the newest version wins. A file that one host deleted is
-/// dropped, unless another host wrote it.
+/// If several hosts changed a file, the newest version keeps the name. The other versions of a
+/// result get a suffix. Those of a checkpoint are dropped, because a program could resume from
+/// them by mistake. A file that one host deleted is dropped, unless another host wrote it.
 fn merge(base: &FileTree, host_trees: &[FileTree]) -> FileTree {
     let all_paths = host_trees.iter().chain([base]).flat_map(|tree| tree.entries.keys());
     let mut merged_entries = BTreeMap::new();
@@ -160,6 +162,14 @@ fn merge(base: &FileTree, host_trees: &[FileTree]) -> FileTree {
             TreeEntry::File(file) => file.modified_ns,
             TreeEntry::Link { .. } | TreeEntry::Folder => 0,
         });
+        let is_result =
+            path.split_once('/').is_some_and(|(top, _)| top == SAVED_OUTPUT || top == SAVED_MODEL);
+        if is_result && let Some(newest) = newest_write {
+            let other_versions = changed_entries().flatten();
+            merged_entries
+                .extend(other_versions.filter_map(|other| conflict_copy(path, newest, other)));
+        }
+
         // For an unchanged file, prefer a copy that a host has uploaded again. The base's copy may
         // be in an uploaded source folder, and those are eventually deleted.
         let unchanged_entry = host_entries()
@@ -222,6 +232,21 @@ mod tests {
                 "from `{base}`"
             );
         }
+    }
+
+    #[test]
+    fn different_results_of_one_name_are_all_kept() {
+        let hosts = [
+            parse_tree("output/a=1 output/same=3 checkpoints/a=1"),
+            parse_tree("output/a=2 output/same=3 checkpoints/a=2"),
+        ];
+        let merged = merge(&FileTree::default(), &hosts);
+        let files =
+            Vec::from_iter(merged.files().map(|(path, file)| format!("{path}={}", file.hash())));
+        assert_eq!(
+            files,
+            ["checkpoints/a=2", "output/a=2", "output/a.conflict-1=1", "output/same=3"]
+        );
     }
 
     #[test]

@@ -18,6 +18,7 @@ use futures::{FutureExt, StreamExt, TryStreamExt, stream};
 use object_store::PutPayload;
 use serde::{Deserialize, Serialize};
 
+use super::conflicts::conflict_copy;
 use crate::error::StoreError;
 use crate::keys;
 use crate::store::{Store, retry_for, with_retries};
@@ -356,7 +357,8 @@ impl FileTree {
         store.put_if_absent(key, json.into()).await
     }
 
-    /// Loads the files that all hosts added to the model in `model_folder`.
+    /// Loads the files that all hosts added to the model in `model_folder`. If hosts saved
+    /// different files of one name, the last keeps the name, and the others get a suffix.
     ///
     /// # Errors
     /// Fails on a store error.
@@ -364,7 +366,12 @@ impl FileTree {
         let mut tree = Self::default();
         for object in store.list(model_folder).await? {
             if keys::is_model_files(&object.key) {
-                tree.entries.extend(Self::read(store, &object.key).await?.entries);
+                for (path, entry) in Self::read(store, &object.key).await?.entries {
+                    let earlier = tree.entries.get(&path);
+                    let copy = earlier.and_then(|earlier| conflict_copy(&path, &entry, earlier));
+                    tree.entries.extend(copy);
+                    tree.entries.insert(path, entry);
+                }
             }
         }
         Ok(tree)

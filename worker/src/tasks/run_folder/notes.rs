@@ -83,7 +83,8 @@ impl LogNotes {
                     && other.hash() != file.hash()
                 {
                     self.add(format!(
-                        "{name} has saved another `{path}`, and only one is kept: give them different names"
+                        "{name} has saved another `{path}`: one keeps the name, and unless it is a checkpoint, \
+                         the other gets the suffix `.conflict-HASH`"
                     ));
                 }
             }
