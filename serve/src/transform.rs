@@ -10,7 +10,7 @@ mod ids;
 mod input;
 mod invoke;
 mod open_file;
-mod output_name;
+mod output_format;
 mod peers;
 mod records;
 mod rows;
@@ -48,6 +48,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 
 use self::invoke::ModelInvoker;
+use self::output_format::OutputFormat;
 use self::split::PipelineStep;
 use self::storage::{InputFile, SplitLimits, TransformPlan, TransformStorage};
 use crate::container::BatchPreferences;
@@ -180,6 +181,7 @@ pub(crate) struct ShardTransformer {
     shard: TransformShard,
     storage: TransformStorage,
     files: Vec<InputFile>,
+    output_format: Option<OutputFormat>,
 }
 
 impl ShardTransformer {
@@ -192,13 +194,19 @@ impl ShardTransformer {
         let (storage, files) = TransformStorage::open(&shard, generation, store)
             .await
             .map_err(classify_store_error)?;
+        let output_name = storage.single_output.as_deref();
+        let output_format = output_name.and_then(|it| OutputFormat::from_name(it, &shard.batch));
         for file in &files {
             // This only validates the file's type, so the record limit and partition flag are
             // placeholders.
-            input::FileFormat::detect(&file.name, &shard.batch, 1, false)
+            let format = input::FileFormat::detect(&file.name, &shard.batch, 1, false)
                 .map_err(ServeError::Transform)?;
+            if let Some(output_format) = output_format.as_ref().filter(|_| shard.batch.joins_input)
+            {
+                output_format.check_join(&format).map_err(ServeError::Transform)?;
+            }
         }
-        Ok(Self { shard, storage, files })
+        Ok(Self { shard, storage, files, output_format })
     }
 
     /// Runs the shard against the model on a local port. `server` completes only if the model
@@ -214,9 +222,11 @@ impl ShardTransformer {
         // Send errors are ignored: if the worker is gone, this process exits too.
         Store::wait_out_outages(move || drop(reporter.report(&RankReport::waiting_for_store())));
 
-        let Self { mut shard, storage, files } = self;
-        let limits =
+        let Self { mut shard, storage, files, output_format } = self;
+        let mut limits =
             preferences.split_limits(&shard.batch, files.iter().map(|file| file.bytes).sum());
+        // Pieces that were saved under version 1 may have another format than the name promises.
+        limits.rules_version += u32::from(output_format.is_some());
         let plan = storage
             .agree_on_plan(TransformPlan { limits, files, uses_shares: false }, shard.instances)
             .await
@@ -285,6 +295,7 @@ impl ShardTransformer {
             batch,
             joins_csv,
             has_known_fields,
+            output_format,
             legend: shape::column_legend(&layout).filter(|_| joins_csv),
             remarks: Arc::clone(&remarks),
             in_flight,

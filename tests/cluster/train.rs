@@ -397,11 +397,10 @@ fn model_is_deployed_monitored_and_retrained_from_generated_files() {
         let stderr = run_line(&line).expect_code(code).stderr;
         assert!(stderr.contains(expected), "{line}: {stderr}");
     };
-    assert_stderr_contains(
-        format!("transform {MODEL_NAME} --data other/noise.csv --output s.csv"),
-        0,
-        "--accept text/csv",
-    );
+    run_line(&format!("transform {MODEL_NAME} --data other/noise.csv --output s.csv"))
+        .expect_code(0);
+    let scores = fs::read_to_string(folder.join("s.csv")).expect("written");
+    assert!(scores.contains(',') && !scores.contains('{'), "{scores}");
     assert_stderr_contains(format!("schedule submit {pipeline} --every 1w"), 2, "7d");
     assert_stderr_contains(
         format!("schedule submit {pipeline} --every 7d"),

@@ -15,6 +15,7 @@ use learners::ParseNotes;
 use serde_json::Value;
 
 use super::input::RecordSyntax;
+use super::output_format::OutputFormat;
 use super::shape::{
     ModelResponse, RecordGroup, is_line_delimited, needs_one_prediction_per_record,
 };
@@ -37,6 +38,8 @@ pub(super) struct ModelInvoker {
     pub(super) joins_csv: bool,
     /// Whether the model's predictions are objects with known fields.
     pub(super) has_known_fields: bool,
+    /// The format that the output's name promises.
+    pub(super) output_format: Option<OutputFormat>,
     /// A message that says what the numbered prediction columns of a joined CSV mean.
     pub(super) legend: Option<String>,
     /// Notes on how the files and requests were parsed.
@@ -59,18 +62,23 @@ impl ModelInvoker {
     /// Returns the output bytes for a group of records.
     pub(super) async fn transform_group(&self, group: &RecordGroup) -> Result<Vec<u8>, String> {
         let output = self.predict_group(group).await?;
-        if let Some(note) = super::output_name::check_format(&self.batch, &output, group.is_first) {
-            let notes = ParseNotes { notes: vec![note], ..ParseNotes::default() };
-            super::record_remarks(&self.remarks, notes);
-        }
-        Ok(output)
+        Ok(match &self.output_format {
+            Some(format) => format.finish_group(group, output),
+            None => output,
+        })
     }
 
     async fn predict_group(&self, group: &RecordGroup) -> Result<Vec<u8>, String> {
         let all_records = 0..group.records.len();
         let batch = &self.batch;
+        let output_format = self.output_format.as_ref();
         if all_records.is_empty() {
-            return group.output_lines(batch, &(RecordSyntax::Csv, Vec::new()), false);
+            return group.output_lines(
+                batch,
+                &(RecordSyntax::Csv, Vec::new()),
+                false,
+                output_format,
+            );
         }
 
         let location = group.describe_range(&all_records);
@@ -112,7 +120,12 @@ impl ModelInvoker {
                             eprintln!("cluster: {legend}");
                         }
 
-                        return group.output_lines(batch, &predictions, self.has_known_fields);
+                        return group.output_lines(
+                            batch,
+                            &predictions,
+                            self.has_known_fields,
+                            output_format,
+                        );
                     }
                     Err(message) => {
                         InvocationError { message, is_retryable: false, may_be_bad_record: true }
@@ -122,7 +135,12 @@ impl ModelInvoker {
             Ok(response) if batch.adds_ids => {
                 let predictions =
                     response.split_all().map_err(|message| format!("{location}: {message}"))?;
-                return group.output_lines(batch, &predictions, false);
+                return group.output_lines(batch, &predictions, false, output_format);
+            }
+            Ok(response) if output_format.is_some_and(|format| !format.matches(&response)) => {
+                let predictions =
+                    response.split_list().map_err(|message| format!("{location}: {message}"))?;
+                return group.output_lines(batch, &predictions, false, output_format);
             }
             Ok(response) => {
                 if group.format.split == SplitType::Line

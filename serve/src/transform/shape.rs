@@ -11,6 +11,7 @@ use serde_json::Value;
 use serde_json::value::RawValue;
 
 use super::input::{FileFormat, RecordSyntax};
+use super::output_format::OutputFormat;
 use super::table::{self, ColumnSelector};
 use crate::content::media_type;
 
@@ -57,6 +58,16 @@ impl ModelResponse {
             _ => text.lines().count(),
         };
         self.split(record_count, true)
+    }
+
+    /// Like `split_all`, but also splits a JSON list of predictions into its elements.
+    pub(super) fn split_list(&self) -> Result<Predictions<'_>, String> {
+        let (syntax, items) = self.split_all()?;
+        let elements = match items[..] {
+            [document] if syntax == RecordSyntax::Json => prediction_elements(document),
+            _ => None,
+        };
+        Ok((syntax, elements.unwrap_or(items)))
     }
 
     /// Splits the response into exactly `record_count` predictions, or fails. With
@@ -134,7 +145,7 @@ fn prediction_elements(json: &str) -> Option<Vec<&str>> {
 }
 
 /// Converts JSON to CSV cells, one per list element.
-fn json_to_cells(json: &str) -> String {
+pub(super) fn json_to_cells(json: &str) -> String {
     match json.as_bytes().first() {
         Some(b'[') if let Some(items) = prediction_elements(json) => {
             // Flatten one level of nesting; deeper lists stay JSON.
@@ -159,7 +170,7 @@ fn json_to_cell(json: &str) -> String {
 }
 
 /// Builds the column names for a prediction that is an object, avoiding those in `existing_header`.
-fn field_names(prediction: &str, existing_header: &str) -> Option<String> {
+pub(super) fn field_names(prediction: &str, existing_header: &str) -> Option<String> {
     let mut names = Vec::<String>::new();
     for (name, value) in object_members(prediction).ok()? {
         match table::cell_count(&json_to_cells(value)) {
@@ -334,6 +345,7 @@ impl RecordGroup {
         batch: &BatchConfig,
         predictions: &Predictions<'_>,
         has_known_fields: bool,
+        output_format: Option<&OutputFormat>,
     ) -> Result<Vec<u8>, String> {
         let (syntax, predictions) = predictions;
         let filter = batch.output_filter.as_ref();
@@ -391,14 +403,20 @@ impl RecordGroup {
                     false => Ok((*prediction).to_owned()),
                 };
                 // Replacing newlines is safe: JSON strings cannot contain raw ones.
-                full_json.and_then(|full_json| apply_filter(filter, &full_json)).map(|json| {
-                    let json = json.replace(['\n', '\r'], " ");
-                    text += &if wants_csv && !json.starts_with('{') {
-                        json_to_cells(&json)
-                    } else {
-                        json
-                    };
-                })
+                let json = full_json.and_then(|full_json| apply_filter(filter, &full_json));
+                let line = json.map(|json| json.replace(['\n', '\r'], " ")).and_then(|json| {
+                    match output_format {
+                        Some(format) => format.convert_json(json),
+                        None if wants_csv && !json.starts_with('{') => Ok(json_to_cells(&json)),
+                        None => Ok(json),
+                    }
+                });
+                line.map(|line| text.push_str(&line))
+            } else if output_format.is_some_and(|format| format.syntax() == RecordSyntax::Json) {
+                let mut selected = String::new();
+                let result = columns.write_selected(prediction, &mut selected);
+                text.push_str(&prediction_to_json(*syntax, &selected).replace(['\n', '\r'], " "));
+                result
             } else {
                 columns.write_selected(prediction, &mut text)
             };
@@ -407,6 +425,7 @@ impl RecordGroup {
             if let Some(ids) = &self.format.ids {
                 let record = text.split_off(line_start);
                 let syntax = match syntax {
+                    _ if let Some(format) = output_format => format.syntax(),
                     _ if batch.joins_input => self.format.syntax,
                     RecordSyntax::Csv | RecordSyntax::Json => *syntax,
                     // Many servers do not set a content type, so assume the requested type.
@@ -451,7 +470,7 @@ mod tests {
         let try_render = || {
             let request = group.request_body(&batch, 0..records.len())?;
             let output =
-                group.output_lines(&batch, &response.split(records.len(), false)?, true)?;
+                group.output_lines(&batch, &response.split(records.len(), false)?, true, None)?;
             Ok(String::from_utf8_lossy(&[request, output].join(&b'>')).replace('\n', "|"))
         };
         try_render().unwrap_or_else(|error: String| error)

@@ -52,8 +52,8 @@ pub(super) struct SplitLimits {
     pub(super) records: u32,
     /// A piece ends with the request that brings it to this size.
     pub(super) piece_bytes: u64,
-    /// Incremented when record boundaries change, which invalidates pieces saved by earlier
-    /// releases.
+    /// Incremented when record boundaries or the output's format change, which invalidates pieces
+    /// saved by earlier releases.
     #[serde(default)]
     #[serde(rename = "rules")]
     pub(super) rules_version: u32,
@@ -132,7 +132,7 @@ pub(super) struct TransformStorage {
     pub(super) ids: Option<InferenceIds>,
     outputs: TransformOutputs,
     /// The output file's name, if the user chose one.
-    single_output: Option<String>,
+    pub(super) single_output: Option<String>,
     store: Store,
     root: String,
     generation: Generation,
