@@ -251,6 +251,13 @@ fn a_secret_reaches_the_program_and_nobody_else() {
             && !job_json.contains("horse")
             && !job_json.contains("hunter2")
     );
+
+    // A secret in --env is encrypted too, even without roles.
+    let args = ["run", "--name", "y", "--env", "DB_PASSWORD=b@ttery", "printenv", "DB_PASSWORD"];
+    assert_eq!(common::invoke_cli(&dir, &args).expect_code(0).stdout, "b@ttery");
+    let job_json = invoke_cli_json(&dir, &["job", "y"]).expect_code(0).stdout;
+    assert!(job_json.contains("sealed:") && !job_json.contains("b@ttery"), "{job_json}");
+
     let unset_output =
         common::invoke_cli(&dir, &["run", "--secret", "NO_SUCH", "--", "true"]).expect_code(2);
     assert!(unset_output.stderr.contains("this shell has no such variable"), "{unset_output:?}");

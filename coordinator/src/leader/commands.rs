@@ -109,10 +109,9 @@ impl CommandExecutor {
             result => result.unwrap_or_else(|_| permissions.project().to_owned()),
         };
 
-        // Encrypt any model hub tokens in the command before it is stored.
-        if permissions.are_roles_on
-            && let Some(encrypted_json) =
-                hub_tokens::encrypt_tokens(self.raft.keys(), &project, &request.command_json)?
+        // Encrypt any secret variables in the command before it is stored.
+        if let Some(encrypted_json) =
+            hub_tokens::encrypt_tokens(self.raft.keys(), &project, &request.command_json)?
         {
             command = parse_command(&encrypted_json)?;
         }

@@ -1,11 +1,9 @@
-//! Encrypts the [Hugging Face Hub tokens](coordinator_core::hub_tokens) in requests, and decrypts
-//! them for model imports.
+//! Encrypts the [secret variables](coordinator_core::hub_tokens) in requests, and decrypts them for
+//! model imports.
 
 use std::collections::BTreeMap;
 
-use coordinator_core::hub_tokens::{
-    SEALED_PREFIX, TOKEN_VARIABLES, decrypt_all, visit_plaintext_tokens,
-};
+use coordinator_core::hub_tokens::{SEALED_PREFIX, decrypt_all, visit_plaintext_tokens};
 use coordinator_core::kinds::model::IMPORT_TASK;
 use coordinator_core::permissions::{project_of, roles_enabled};
 use coordinator_core::{BackgroundTask, RecordKey, Records};
@@ -13,21 +11,19 @@ use serde_json::{Value, json};
 use store::{SigningKeys, seal_project_secret};
 use tonic::Status;
 
-/// Returns the JSON command with its tokens encrypted as secrets of `project`, or `None` if it has
-/// no token.
+/// Returns the JSON command with its secret variables encrypted for `project`, or `None` if it has
+/// none.
 pub(super) fn encrypt_tokens(
     keys: &SigningKeys,
     project: &str,
     json: &[u8],
 ) -> Result<Option<Vec<u8>>, Status> {
-    let text = String::from_utf8_lossy(json);
-    let text = Some(&text).filter(|text| TOKEN_VARIABLES.iter().any(|name| text.contains(name)));
-    let Some(Ok(mut command)) = text.map(|text| serde_json::from_str::<Value>(text)) else {
-        return Ok(None);
-    };
+    let Ok(mut command) = serde_json::from_slice::<Value>(json) else { return Ok(None) };
 
+    let mut has_secrets = false;
     let mut result = Ok(());
     visit_plaintext_tokens(&mut command, |name, value| {
+        has_secrets = true;
         // The encryption must be deterministic. Otherwise, saving a pipeline again would change the
         // ciphertext and invalidate the pipeline's cached steps.
         match seal_project_secret(&keys.current_key(), project, name, value) {
@@ -36,7 +32,7 @@ pub(super) fn encrypt_tokens(
         }
     });
 
-    result.map(|()| Some(command.to_string().into_bytes()))
+    result.map(|()| has_secrets.then(|| command.to_string().into_bytes()))
 }
 
 /// Decrypts the tokens that belong to an import task's project, and adds them to the task's input.

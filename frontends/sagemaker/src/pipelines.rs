@@ -241,28 +241,21 @@ fn apply_request(
     Ok(())
 }
 
-/// Prepares a definition for storage. When roles are enabled, its Hugging Face Hub tokens are
-/// encrypted, like those in the translated steps.
+/// Prepares a definition for storage. Its secret variables are encrypted, like those in the
+/// translated steps.
 fn seal_hub_tokens(api: &ApiContext, definition_json: &str) -> String {
-    let mut sealed_json = definition_json.to_owned();
-    let Some(authorized_request) = api.authorization.as_ref().filter(|_| api.are_roles_on) else {
-        return sealed_json;
-    };
-
+    let Some(authorized_request) = &api.authorization else { return definition_json.to_owned() };
     let key = api.options.keys.current_key();
     let project = authorized_request.permissions().project();
-    hub_tokens::visit_plaintext_tokens(
-        &mut serde_json::from_str(definition_json).unwrap_or_default(),
-        |name, token| {
-            let ciphertext =
-                store::seal_project_secret(&key, project, name, token).unwrap_or_default();
-            sealed_json = sealed_json.replace(
-                &format!("\"{token}\""),
-                &format!("\"{}{ciphertext}\"", hub_tokens::SEALED_PREFIX),
-            );
-        },
-    );
-    sealed_json
+
+    let mut definition: Value = serde_json::from_str(definition_json).unwrap_or_default();
+    let mut has_secrets = false;
+    hub_tokens::visit_plaintext_tokens(&mut definition, |name, value| {
+        let ciphertext = store::seal_project_secret(&key, project, name, value).unwrap_or_default();
+        *value = format!("{}{ciphertext}", hub_tokens::SEALED_PREFIX);
+        has_secrets = true;
+    });
+    if has_secrets { definition.to_string() } else { definition_json.to_owned() }
 }
 
 /// Reads the definition JSON, which is either inline or in S3.

@@ -178,6 +178,14 @@ pub(super) fn build_program(
     }
 
     environment.extend(spec.environment.clone());
+    // Decrypt the variables that the leader has sealed, because requirements can refer to them.
+    for (name, ciphertext) in &spec.secrets {
+        if spec.environment.get(name).is_some_and(|value| value.ends_with(ciphertext.as_str()))
+            && let Some(value) = secrets.variable(name, ciphertext)
+        {
+            environment.insert(name.clone(), value.reveal().to_owned());
+        }
+    }
     environment.extend(context.fences.settings.media_hosts_variable());
     if let Some(RankOffer { socket_path: path, host, .. }) = &offer {
         environment.insert(RANK_SOCKET_VARIABLE.into(), path.to_string_lossy().into_owned());
