@@ -8,6 +8,7 @@
 //! owners/kept/MARK/PROJECT  the cluster removed this project, but left its files in place
 //! owners/upgraded/MARK      the cluster has IDs from an earlier release, which did not claim them
 //! owners/heartbeats/MARK    rewritten periodically by the cluster's leader
+//! owners/adoptions/ID/N     a cluster's claim to continue the run ID, written by its leader
 //! ```
 //!
 //! A *claim* is a conditional write by which a cluster takes an ID. Claims are never deleted,

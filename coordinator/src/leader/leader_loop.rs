@@ -12,7 +12,7 @@ use tracing::{error, info};
 use crate::journal::{MetricsJournal, tasks};
 use crate::leader::leadership::{INPUT_QUEUE_CAPACITY, LeaderHandle, LeaderLoopEvent};
 use crate::leader::shared_store::descriptions::RunDescriptionWriter;
-use crate::leader::shared_store::heartbeat;
+use crate::leader::shared_store::{adoption_claims, heartbeat};
 use crate::leader::term::{LeaderTerm, TermEnded, TermOptions};
 use crate::queues::EndpointQueues;
 
@@ -135,6 +135,10 @@ impl LeaderLoop {
             let heartbeat_task =
                 heartbeat::run(store.clone(), raft.clone(), Arc::clone(&descriptions));
             tokio::spawn(term_ended.clone().run_until_cancelled_owned(heartbeat_task));
+            let adoptions = Arc::clone(&leadership.adoptions);
+            let copy_cleanup =
+                adoption_claims::delete_unused_copies(store.clone(), raft.clone(), adoptions);
+            tokio::spawn(term_ended.clone().run_until_cancelled_owned(copy_cleanup));
         }
 
         self.leadership_tx.send_replace(Some(leadership));

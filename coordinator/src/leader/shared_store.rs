@@ -2,6 +2,7 @@
 //! clusters.
 
 pub(crate) mod adoption;
+pub(crate) mod adoption_claims;
 pub(crate) mod descriptions;
 pub(crate) mod heartbeat;
 pub(crate) mod mount;

@@ -1,5 +1,5 @@
-//! Adopts another cluster's run: checks that the owning cluster is dead, copies the run's state to
-//! a new id, and queues it.
+//! Adopts another cluster's run: checks that the owning cluster is dead, claims the run, copies its
+//! state to a new id, and queues it.
 //!
 //! The original is only read, so nothing is lost if its cluster comes back. The client repeats its
 //! request to see the progress. A new leader restarts the adoption.
@@ -15,12 +15,13 @@ use api::{Generation, Name, WorkloadSpec, lock};
 use checkpoint::{copy_checkpoint, find_complete};
 use coordinator_core::ownership::{adopted_id, tag_from_marker};
 use coordinator_core::store_move::StoreBase;
-use coordinator_core::{Records, stored_run};
+use coordinator_core::{RecordKey, Records, stored_run};
 use store::ownership::{self, Heartbeat};
 use store::{FileTree, Store, StoreError, keys};
 use tonic::{Code, Status};
 use tracing::warn;
 
+use super::adoption_claims::AdoptionClaim;
 use super::progress::ProgressSender;
 use super::search;
 use crate::leader::leadership::LeaderHandle;
@@ -74,19 +75,71 @@ impl RunAdoption {
             self.check_owner_is_dead(&original).await?;
         }
 
-        let id = self
-            .choose_id(&store_base.marker)
-            .await
-            .map_err(|error| self.cannot_resume_error(error))?;
-        let result = self.copy_and_queue(original, &id, progress).await;
-        // Delete the copy if the adoption failed. `Unavailable` is the exception, because the run's
-        // record may have been committed despite that error.
-        if result.as_ref().is_err_and(|status| status.code() != Code::Unavailable)
-            && let Err(error) = self.store.delete_prefix(&keys::workload(&id), |_| false).await
-        {
-            warn!(%error, "cannot delete the unused copy `{id}`");
+        let mut claim = self.claim(&store_base).await?;
+        let id = claim.copy_id.clone();
+        let work = self.copy_and_queue(original, &id, progress);
+        let result = claim.renew_during(&self.store, work).await;
+
+        let release_result = match result.as_ref().map_err(Status::code).err() {
+            None => claim.finish(&self.store).await,
+            // The run's record may have been committed despite this error. The next leader decides.
+            Some(Code::Unavailable) => Ok(()),
+            Some(_) => claim.abandon(&self.store).await,
+        };
+        if let Err(error) = release_result {
+            warn!(%error, "cannot clean up after the adoption as `{id}`; the next leader will");
         }
         result
+    }
+
+    /// Takes the next claim on the run, unless an earlier adoption is still copying or training it.
+    async fn claim(&self, store_base: &StoreBase) -> Result<AdoptionClaim, Status> {
+        let to_status = |error: StoreError| self.cannot_resume_error(error);
+        let AdoptRequest { name, id: original_id, .. } = &self.request;
+        let copy_id = self.choose_id(&store_base.marker).await.map_err(to_status)?;
+        lock(&self.leadership.adoptions.copy_ids).insert(copy_id.clone());
+
+        let mut number = 0;
+        loop {
+            let earlier_claim = AdoptionClaim::find(&self.store, original_id, number).await;
+            if let Some(earlier_claim) = earlier_claim.map_err(to_status)? {
+                self.check_inactive(&earlier_claim, store_base).await?;
+                number += 1;
+                continue;
+            }
+
+            let claim = AdoptionClaim::new(name, original_id, number, &store_base.marker, &copy_id);
+            if claim.create(&self.store).await.map_err(to_status)? {
+                return Ok(claim);
+            }
+        }
+    }
+
+    /// Fails if an earlier adoption is in progress, or another cluster is training its copy.
+    async fn check_inactive(
+        &self,
+        claim: &AdoptionClaim,
+        store_base: &StoreBase,
+    ) -> Result<(), Status> {
+        let is_in_progress = claim.is_in_progress(&self.store).await;
+        if is_in_progress.map_err(|error| self.cannot_resume_error(error))? {
+            return Err(self.cannot_resume_error(format!(
+                "cluster {} is adopting it as `{}`: follow it there, or stop it there first",
+                tag_from_marker(&claim.cluster),
+                claim.copy_id
+            )));
+        }
+
+        let key = keys::run_description(&self.request.name, &claim.copy_id);
+        let copy = match search::read_description(&self.store, &key, &store_base.uri).await {
+            Ok(copy) => copy,
+            Err(error) if error.is_not_found() => return Ok(()),
+            Err(error) => return Err(self.cannot_resume_error(error)),
+        };
+        if !copy.state.is_terminal() && copy.cluster != store_base.marker {
+            self.check_owner_is_dead(&copy).await?;
+        }
+        Ok(())
     }
 
     fn cannot_resume_error(&self, cause: impl std::fmt::Display) -> Status {
@@ -162,6 +215,11 @@ impl RunAdoption {
 
         let command = Command::QueueAdopted { run: Box::new(run) };
         self.leadership.request(self.caller.clone(), command, self.request_id.clone()).await?;
+
+        // Once the claim is finished, only the description tells other clusters about the copy.
+        let key = RecordKey::new(self.request.spec.kind(), id.as_str());
+        self.leadership.descriptions.mark_changed(vec![key.clone()]);
+        self.leadership.descriptions.flush(Some(&key)).await;
         Ok(final_progress)
     }
 }

@@ -78,7 +78,7 @@ pub(crate) async fn find_stored_runs(
     Ok(response)
 }
 
-fn has_record(records: &Records, id: &Name) -> bool {
+pub(super) fn has_record(records: &Records, id: &Name) -> bool {
     RUN_KINDS.iter().any(|kind| records.get(kind, id.as_str()).is_some())
 }
 
