@@ -28,6 +28,8 @@ from .table import SPLIT_NAMES, FlowTable
 
 # DuckDB's memory limit, which keeps the whole process below 500 MB on four cores.
 MEMORY_MIB = 256
+# Ends the table reader's note on a header that could as well be a record.
+GUESSED_HEADER_NOTE = "is treated as the header, although all cells are strings"
 
 
 def print_with_notes(text: str, notes: list[str]) -> None:
@@ -85,6 +87,17 @@ def run(
     return report
 
 
+def check_header(flow: Settings, name: str, frame: Frame) -> None:
+    """Rejects a table of only strings, unless the flow shows that its first row has the names of its columns."""
+    is_guessed = any(note.endswith(GUESSED_HEADER_NOTE) for note in frame.notes)
+    flow_text = json.dumps(flow)
+    if is_guessed and not any(json.dumps(column) in flow_text for column in frame.columns):
+        raise InputError(
+            f"table `{name}`: its first row ({format_list(list(frame.columns))}) could be a record "
+            "or a header: set the table's `header` to true or false"
+        )
+
+
 def run_attempt(
     paths: Mapping[str, Path],
     output: Path,
@@ -105,6 +118,7 @@ def run_attempt(
         frames = {}
         for name in source_settings(flow):
             frames[name] = read_source(db, flow, name, paths.get(name))
+            check_header(flow, name, frames[name])
             print_with_notes(f"{name}: {format_size(frames[name])}", frames[name].notes)
             notes += [f"{name}: {it}" for it in frames[name].notes]
         db.lock([output, model_dir])

@@ -413,6 +413,14 @@ def test_a_chain_can_ask_for_the_names(flows):
     ]
 
 
+def test_a_table_of_only_strings_needs_a_sign_of_its_header(flows):
+    text = "fine,it works\nbad,it broke\n"
+    with pytest.raises(InputError, match="set the table's `header`"):
+        flows.run(text)
+    assert flows.run(text, source={"header": False})["data"][1] == ["fine", "it works"]
+    assert flows.run(text, source={"header": True})["data"][1] == ["bad", "it broke"]
+
+
 def test_a_request_can_name_its_encoding(flows):
     flows.run("t,y\ngroß,a\n", target="y")
     assert flows.ask("groß €", 'text/csv; charset="ISO-8859-1"', encoding="cp1252") == "groß €\n"

@@ -3,15 +3,14 @@
 
 use api::spec::transform::{BatchConfig, CsvHeaderMode};
 use table_reader::{
-    Column, ColumnSource, ColumnType, ModelInputs, ReadOptions, Row, ScanPeers, Table, TableSource,
+    Column, ColumnSource, ColumnType, ModelInputs, ReadOptions, Row, ScanPeers, Table, TablePart,
+    TableSource,
 };
 
 use super::table::{ColumnSelector, quote_cell};
 
 /// The number of rows used to detect the separator and the header.
 const SAMPLE_ROWS: u64 = 200;
-const FIRST_ROW_NOTE: &str =
-    "the first row is treated as a record; if it is a header, pass `--header yes`";
 
 /// An open table.
 pub(super) struct TableReader {
@@ -46,6 +45,32 @@ fn read_sample(
     Table::open(vec![source.clone()], &options)
 }
 
+/// Returns whether a row has a cell that no header would have: a word for a missing value, or a
+/// category that the model knows.
+fn has_data_cell(row: &[String], model: Option<&ModelInputs>) -> bool {
+    let columns = model.map_or(&[][..], |model| &model.layout.columns[..]);
+    let is_category = |cell: &str| {
+        columns.iter().filter_map(|it| it.categories.as_ref()).any(|it| it.find(cell).is_some())
+    };
+    row.iter().any(|cell| !cell.is_empty() && (table_reader::is_missing(cell) || is_category(cell)))
+}
+
+/// Returns a sample's header. Fails if that row could also be a record, because either mistake would
+/// put every prediction next to the wrong row.
+fn certain_header<'a>(
+    sample: &'a TablePart,
+    model: Option<&ModelInputs>,
+) -> Result<Option<&'a [String]>, String> {
+    match sample.header.as_deref() {
+        Some(row) if sample.is_header_guessed && has_data_cell(row, model) => Ok(None),
+        Some(_) if sample.is_header_guessed || sample.is_header_ambiguous => Err(format!(
+            "{}: its first row could be a record or a header: pass `--header yes` or `--header no`",
+            sample.name
+        )),
+        header => Ok(header),
+    }
+}
+
 impl TableReader {
     /// Opens the table, scanning all rows. `model` describes the model's input columns, if known.
     pub(super) fn open(
@@ -53,9 +78,9 @@ impl TableReader {
         batch: &BatchConfig,
         model: Option<&ModelInputs>,
     ) -> Result<Self, String> {
-        let (options, notes) = Self::choose_options(source, batch, model)?;
+        let options = Self::choose_options(source, batch, model)?;
         let table = Table::open(vec![source.clone()], &options)?;
-        Ok(Self::new(table, batch, &options, notes))
+        Ok(Self::new(table, &options))
     }
 
     /// Like `open`, but reads only this process's share. Returns `None` if the file cannot be shared.
@@ -65,23 +90,22 @@ impl TableReader {
         model: Option<&ModelInputs>,
         peers: &dyn ScanPeers,
     ) -> Result<Option<Self>, String> {
-        let (options, notes) = Self::choose_options(source, batch, model)?;
+        let options = Self::choose_options(source, batch, model)?;
         let table = Table::open_share(source.clone(), &options, peers)?;
-        Ok(table.map(|table| Self::new(table, batch, &options, notes)))
+        Ok(table.map(|table| Self::new(table, &options)))
     }
 
-    /// Returns the options for reading the table, and notes on what was guessed.
+    /// Returns the options for reading the table.
     fn choose_options(
         source: &TableSource,
         batch: &BatchConfig,
         model: Option<&ModelInputs>,
-    ) -> Result<(ReadOptions, Vec<String>), String> {
+    ) -> Result<ReadOptions, String> {
         let header = batch.header.map(|header| header != CsvHeaderMode::No);
         let mut options =
             ReadOptions { is_request: true, is_file: true, header, ..ReadOptions::default() };
         options.apply_content_type(batch.content_type.as_deref().unwrap_or_default());
         let filter = batch.input_filter.as_ref();
-        let mut notes = Vec::new();
 
         // Detect the separator and the header from a sample. With an input filter, the model's
         // layout is no guide to the file's width, because the model gets only some columns.
@@ -93,22 +117,9 @@ impl TableReader {
                 .collect();
             let sample = read_sample(source, names, &options)?;
             if let Some(part) = sample.parts.first() {
-                // If the header is only a guess, treat the first row as data. An extra prediction
-                // is easier to notice than a missing one.
-                let first_row_is_data = part.is_header_guessed;
-                if first_row_is_data {
-                    notes.push(FIRST_ROW_NOTE.into());
-                } else if part.is_header_ambiguous {
-                    return Err(format!(
-                        "{}: its first row could be a record or a header: pass `--header yes` or \
-                         `--header no`",
-                        source.name
-                    ));
-                }
-
-                options.header = Some(part.header.is_some() && !first_row_is_data);
+                let names = certain_header(part, model)?;
+                options.header = Some(names.is_some());
                 options.separator = Some(char::from(part.separator).into());
-                let names = part.header.as_ref().filter(|_| !first_row_is_data);
                 let names = names.map(|names| join_cells(names.iter().map(String::as_str)));
                 let mut columns = ColumnSelector::new(filter, names.as_deref());
                 let selected_columns = columns
@@ -119,41 +130,46 @@ impl TableReader {
                 options.default_type =
                     (model.is_none() && part.separator == b',').then_some(ColumnType::Text);
             }
+        } else if options.header.is_none() {
+            Self::check_first_row(source, &options, model)?;
         }
 
         options.model = model.cloned();
-        Ok((options, notes))
+        Ok(options)
     }
 
-    fn new(
-        table: Table,
-        batch: &BatchConfig,
+    /// Fails if the model would get a first row that may be a header whose names it does not know.
+    fn check_first_row(
+        source: &TableSource,
         options: &ReadOptions,
-        mut notes: Vec<String>,
-    ) -> Self {
+        model: Option<&ModelInputs>,
+    ) -> Result<(), String> {
+        let sample = |options: ReadOptions| {
+            // Errors are left to the full scan, which reports them with more context.
+            read_sample(source, Vec::new(), &options).ok()?.parts.into_iter().next()
+        };
+        let with_model = sample(ReadOptions { model: model.cloned(), ..options.clone() });
+        let Some(part) = with_model.filter(|it| it.header.is_none()) else { return Ok(()) };
+
+        // With a model, the reader takes a doubtful row for data, and does not report the doubt.
+        let separator = Some(char::from(part.separator).into());
+        match sample(ReadOptions { separator, ..options.clone() }) {
+            Some(part) if part.is_header_guessed => certain_header(&part, model).map(drop),
+            _ => Ok(()),
+        }
+    }
+
+    fn new(table: Table, options: &ReadOptions) -> Self {
         let model = options.model.as_ref();
         // Without a layout only decimal commas are converted, so other column notes do not apply.
         let is_relevant = |note: &&String| {
             model.is_some() || !note.starts_with("column ") || note.contains("decimal")
         };
-        notes.extend(table.notes.iter().filter(is_relevant).cloned());
+        let notes: Vec<String> = table.notes.iter().filter(is_relevant).cloned().collect();
 
         let Some(part) = table.parts.first() else {
             return Self { table, header_row: None, model_columns: None, notes };
         };
-
-        let is_positional =
-            batch.input_filter.is_none() && model.is_some_and(|it| !it.layout.has_header);
-        if is_positional && batch.header.is_none() && part.header.is_none() {
-            let sample = read_sample(
-                &part.source,
-                Vec::new(),
-                &ReadOptions { model: None, ..options.clone() },
-            );
-            if sample.is_ok_and(|sample| sample.parts.iter().any(|it| it.is_header_guessed)) {
-                notes.push(FIRST_ROW_NOTE.into());
-            }
-        }
 
         let columns = || table.layout.columns.iter().zip(&part.column_sources).enumerate();
         let partition_columns = columns()
@@ -359,14 +375,8 @@ mod tests {
             ("a;b\n007;1.234,5\n", "a,b|007,1234.5"),
             ("a,b\n\"\\\"x, y\\\"\",2\n", "a,b|\"\"\"x, y\"\"\",2"),
             ("a,b\n 007 ,\"1,5\"\nNA,2\n", "a,b| 007 ,\"1,5\"|NA,2"),
-            ("this is a very good film\nbad\n", "|this is a very good film|bad"),
-            ("u1,good\nu22,bad\n", "|u1,good|u22,bad"),
-            ("a good film\ndull\nnot for me\n", "|a good film|dull|not for me"),
-            ("anna,good\nben,bad\n", "|anna,good|ben,bad"),
-            ("a,2020,2021\nb,1,2\nc,3,4\n", "|a,2020,2021|b,1,2|c,3,4"),
+            ("u1,good\nu22,bad\nu3,good\n", "|u1,good|u22,bad|u3,good"),
             ("a,b\n1,2\n,\n,\n", "a,b|1,2"),
-            ("Loved it!\nbad\n", "|Loved it!|bad"),
-            ("ann@a.example,new\nbo@b.example,old\n", "|ann@a.example,new|bo@b.example,old"),
         ] {
             assert_eq!(render_rows(content, json!({}), None), expected);
         }
@@ -379,11 +389,28 @@ mod tests {
             let actual = render_rows(content, json!({}), None);
             assert!(actual.contains(expected), "{actual}");
         }
+    }
 
-        assert_eq!(
-            render_rows("user,review\nu1,good\n", json!({ "header": "yes" }), None),
-            "user,review|u1,good"
-        );
+    #[test]
+    fn a_first_row_that_may_be_a_header_needs_the_setting() {
+        let question = "pass `--header yes` or `--header no`";
+        let reviews = "user,review\nu1,good\n";
+        for content in [reviews, "a good film\ndull\n", "a,2020,2021\nb,1,2\nc,3,4\n"] {
+            let actual = render_rows(content, json!({}), None);
+            assert!(actual.ends_with(question), "{actual}");
+        }
+        assert_eq!(render_rows(reviews, json!({ "header": "yes" }), None), "user,review|u1,good");
+        assert_eq!(render_rows(reviews, json!({ "header": "no" }), None), "|user,review|u1,good");
+
+        // A model's column names and categories remove the doubt.
+        let columns = json!([{ "name": "cap" }, { "name": "odor" }]);
+        let model = json!({ "layout": { "columns": columns }, "needed": [0, 1] });
+        let mut model: ModelInputs = serde_json::from_value(model).expect("valid");
+        model.layout.columns[0].categories = Some(vec!["flat".to_owned()].into());
+        let render = |content: &str| render_rows(content, json!({}), Some(&model));
+        assert_eq!(render("cap,odor\nflat,foul\n"), "cap,odor>cap,odor|flat,foul>flat,foul");
+        assert_eq!(render("flat,foul\n"), ">cap,odor|flat,foul>flat,foul");
+        assert!(render("hat,smell\nflat,foul\n").ends_with(question));
     }
 
     #[test]
