@@ -1,6 +1,7 @@
 //! Reruns a job or command from its record.
 
 mod changes;
+mod links;
 mod source;
 
 use std::collections::BTreeMap;

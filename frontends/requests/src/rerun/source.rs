@@ -2,11 +2,11 @@
 //!
 //! A folder that was uploaded with the command is in the store. A command that ran in place runs in
 //! the same folder again, unless the code has changed. In that case it runs in the snapshot that
-//! its worker took, with symlinks to everything else in the folder.
+//! its worker took, with symlinks to the folder's older files (`links.rs`).
 
 use std::collections::BTreeSet;
-use std::os::unix::fs::symlink;
 use std::path::Path;
+use std::time::{Duration, SystemTime};
 
 use api::ExitClass;
 use api::config::StoreSection;
@@ -17,6 +17,7 @@ use api::spec::prefix;
 use client::ClusterClient;
 use store::{FileTree, Store, StoreError, TreeEntry, save_source};
 
+use super::links::link_older_files;
 use crate::error::{RequestError, Result};
 
 /// How many changed files a warning names.
@@ -113,12 +114,15 @@ pub async fn restore(
             *word = format!("./{name}");
         }
     }
-    spec.source = Some(save_with_links(&store.for_project(&project_prefix), code, &folder).await?);
+    let submitted_at = SystemTime::UNIX_EPOCH + Duration::from_millis(status.submitted_ms);
+    let store = store.for_project(&project_prefix);
+    let (source, newer_files) = save_with_links(&store, code, &folder, submitted_at).await?;
+    spec.source = Some(source);
     *git = original_git;
 
     let names = format_file_list(&changed_files);
     let has_links = folder.is_dir();
-    let message = match has_links {
+    let mut message = match has_links {
         true => {
             format!(
                 "the code in `{folder_name}` has changed ({names}), so the saved copy from `{original_id}` is used"
@@ -128,16 +132,19 @@ pub async fn restore(
             "there is no folder `{folder_name}`, so the copy of its code runs without its other files"
         ),
     };
+    if !newer_files.is_empty() {
+        let names = format_file_list(&newer_files);
+        message += &format!("; it runs without the files written since then ({names})");
+    }
     Ok(RestoreReport { warnings: [message].into_iter().chain(git_warning).collect(), has_links })
 }
 
 /// Explains where output files go when a rerun runs in a snapshot with symlinks.
 pub fn linked_output_warning(id: &str) -> String {
     format!(
-        "`{id}` overwrites existing files in your folder through links. New files in its working \
-         folder only go to `runs/{id}/source` in the worker's folder, such as \
-         `.cohort/worker-w1`, and are deleted later: copy them from there, or write to \
-         CLUSTER_OUTPUT_DIR"
+        "the files that `{id}` creates in its working folder only go to `runs/{id}/source` in the \
+         worker's folder, such as `.cohort/worker-w1`, and are deleted later: copy them from \
+         there, or write to CLUSTER_OUTPUT_DIR"
     )
 }
 
@@ -171,9 +178,7 @@ async fn check_uncopied_files(
 
     git.has_changes = Some(true);
     let names = format_file_list(&names);
-    Some(format!(
-        "files without a saved copy differ from the commit of `{original_id}` ({names}), and are used as they are now"
-    ))
+    Some(format!("files without a saved copy differ from the commit of `{original_id}` ({names})"))
 }
 
 /// Returns the snapshot's files that are missing from the folder or differ there. The copy of a
@@ -225,8 +230,14 @@ fn temporary_folder() -> Result<tempfile::TempDir> {
         .map_err(|error| RequestError::internal("cannot create a temporary folder", error))
 }
 
-/// Stores the snapshot again, adding symlinks to the data and other files in `folder`.
-async fn save_with_links(store: &Store, mut code: FileTree, folder: &Path) -> Result<SourceId> {
+/// Stores the snapshot again, adding symlinks to the data and other files in `folder`. Also returns
+/// the names of the files that get no link, because they changed after `cutoff`.
+async fn save_with_links(
+    store: &Store,
+    mut code: FileTree,
+    folder: &Path,
+    cutoff: SystemTime,
+) -> Result<(SourceId, Vec<String>)> {
     let ancestors = code.entries.keys().flat_map(|name| Path::new(name).ancestors().skip(1));
     let folders: BTreeSet<String> = ancestors.map(|path| path.to_string_lossy().into()).collect();
     code.entries.extend(
@@ -237,16 +248,13 @@ async fn save_with_links(store: &Store, mut code: FileTree, folder: &Path) -> Re
     let copy_dir = temp_dir.path().join("source");
     code.restore(store, &copy_dir, false).await?;
 
-    for subfolder in &folders {
-        for entry in folder.join(subfolder).read_dir().into_iter().flatten().flatten() {
-            let link = copy_dir.join(subfolder).join(entry.file_name());
-            if !link.exists() && entry.file_name() != "__pycache__" {
-                symlink(entry.path(), &link)
-                    .map_err(|error| RequestError::internal("cannot create a link", error))?;
-            }
-        }
-    }
+    let newer_files = link_older_files(folder, &copy_dir, cutoff)
+        .map_err(|error| RequestError::internal("cannot create a link", error))?;
+    let names = newer_files
+        .iter()
+        .map(|path| path.strip_prefix(folder).unwrap_or(path).display().to_string());
+    let names = Vec::from_iter(names);
 
-    Ok(save_source(store, &copy_dir, FileTree::scan_folder(&copy_dir)?, |_| (), &mut |_| ())
-        .await?)
+    let tree = FileTree::scan_folder(&copy_dir)?;
+    Ok((save_source(store, &copy_dir, tree, |_| (), &mut |_| ()).await?, names))
 }
