@@ -31,9 +31,7 @@ def create_files(folder, names):
     ],
 )
 def test_a_script_is_found_in_common_layouts(tmp_path, names, program, expected, model_dir):
-    script_path = script.find(
-        create_files(tmp_path, names), {"SAGEMAKER_PROGRAM": program}, is_strict=True
-    )
+    script_path = script.find(create_files(tmp_path, names), {"SAGEMAKER_PROGRAM": program})
     assert script_path == (expected and Path(expected))
     assert script.model_folder(tmp_path, script_path) == tmp_path / model_dir
 
@@ -48,7 +46,7 @@ def test_a_script_is_found_in_common_layouts(tmp_path, names, program, expected,
 )
 def test_a_script_is_never_silently_ignored(tmp_path, names, program, message):
     with pytest.raises(script.Unusable, match=message):
-        script.find(create_files(tmp_path, names), {"SAGEMAKER_PROGRAM": program}, is_strict=True)
+        script.find(create_files(tmp_path, names), {"SAGEMAKER_PROGRAM": program})
 
 
 def test_the_context_is_passed_only_to_handlers_that_expect_it():

@@ -39,7 +39,7 @@ class Handler:
         image = os.environ.get("COHORT_IMAGE", "")
         # Files from the Hugging Face hub are untrusted, so none of them is run as a script.
         is_hub_model = image == pipelines.COHORT_IMAGE_NAME
-        path = None if is_hub_model else script.find(root, os.environ, is_strict=bool(image))
+        path = None if is_hub_model else script.find(root, os.environ)
         folder = script.model_folder(root, path)
         os.chdir(folder)
         if path:

@@ -56,11 +56,8 @@ def to_model_relative_path(path: str) -> str:
     return str(PurePosixPath(path))
 
 
-def find(folder: Path, variables: Mapping[str, str], is_strict: bool) -> Path | None:
-    """Returns the inference script's path relative to `folder`, or None.
-
-    With `is_strict`, handlers in a script with an unexpected name are an error instead of a warning.
-    """
+def find(folder: Path, variables: Mapping[str, str]) -> Path | None:
+    """Returns the inference script's path relative to `folder`, or None if the model has no handlers."""
     # The SageMaker SDK sets these to empty strings if there is no script.
     explicit_name = variables.get("SAGEMAKER_PROGRAM", "").strip('" ')
     submit_directory = to_model_relative_path(
@@ -101,13 +98,10 @@ def find(folder: Path, variables: Mapping[str, str], is_strict: bool) -> Path | 
         )
 
     if handlers:
-        message = (
+        raise Unusable(
             f"found functions such as model_fn in {format_paths(handlers)}, but no {DEFAULT_SCRIPT}; "
             "rename the script, or specify it in SAGEMAKER_PROGRAM"
         )
-        if is_strict:
-            raise Unusable(message)
-        print(f"cluster: {message}", file=sys.stderr)
     return None
 
 
