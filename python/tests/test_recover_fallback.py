@@ -38,7 +38,17 @@ def test_a_lasting_error_fails_and_keeps_the_checkpoint(tmp_path, kills):
         assert fallback.may_save == (omit is Omit.NOTHING)
         fail(fallback)
 
-    assert len(kills) == 3
+    assert len(kills) == 2
+    assert start(tmp_path).trial is None
+
+
+def test_state_that_guards_no_setup_is_never_dropped(tmp_path, kills):
+    for _ in range(2):
+        error = RuntimeError("no run")
+        start(tmp_path).handle_error(error, 5, [], False)
+        sys.excepthook(type(error), error, None)
+
+    assert len(kills) == 1
     assert start(tmp_path).trial is None
 
 
@@ -98,7 +108,7 @@ def test_trials_that_are_always_killed_come_to_an_end(tmp_path, kills):
         fallback = start(tmp_path)
         if fallback.trial is None:
             break
-        if fallback.trial.omit is not Omit.EVERYTHING:
+        if fallback.trial.omit is not Omit.GUARDS:
             fail(fallback)
 
     assert fallback.trial is None
@@ -110,7 +120,7 @@ def test_hosts_with_different_files_agree(tmp_path, kills):
     for folder in folders:
         folder.mkdir()
 
-    for failing_rank in (1, 1, 0, 1):
+    for failing_rank in (1, 1, 0):
         ranks = [Fallback(it) for it in folders]
         trials = [it.read_newest() for it in ranks]
         for fallback in ranks:
@@ -118,7 +128,7 @@ def test_hosts_with_different_files_agree(tmp_path, kills):
         assert ranks[0].trial == ranks[1].trial
         fail(ranks[failing_rank])
 
-    assert len(kills) == 3
+    assert len(kills) == 2
 
 
 def test_a_deliberate_error_needs_a_retry(tmp_path, kills):

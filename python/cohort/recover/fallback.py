@@ -1,7 +1,8 @@
-"""Restarts a script that fails because its own state was restored, with less of that state each time.
+"""Restarts a script that fails because its own state was restored, without the values that guard its setup.
 
-A restored value may tell the script that some setup is done, although the setup ended with the previous process. No
-analysis finds all such values, so this module finds out by trial. A file passes each trial to the next start.
+A restored value may tell the script that some setup is done, although the setup ended with the previous process. This
+module finds out by trial. A file passes each trial to the next start. Other state is never dropped, because the result
+would differ.
 """
 
 from __future__ import annotations
@@ -31,6 +32,10 @@ EXTERNAL_ERROR = re.compile(
 )
 # An interrupted trial begins again, so without a limit one that is always killed would never end.
 MAX_OMITTING_STARTS = 6
+REPEATED_ERROR_ADVICE = (
+    "--recover: the script fails again with its state restored; if a restored value makes it skip setup that each "
+    "process needs, move that setup to a start hook and resume; the checkpoint has the whole state"
+)
 
 
 class Omit(IntEnum):
@@ -39,7 +44,6 @@ class Omit(IntEnum):
     # This comes first, so that a transient error costs no state.
     NOTHING = 0
     GUARDS = 1
-    EVERYTHING = 2
 
 
 class Trial(NamedTuple):
@@ -160,6 +164,8 @@ class Fallback:
             # If the job fails now, `--retries` and `cluster resume` get the whole state again.
             self._write(None)
         if omit is None:
+            if self._has_failed_again(error):
+                _call_if_fatal(error, lambda: log_line(REPEATED_ERROR_ADVICE))
             return
 
         failed_step = max(step, self.trial.failed_step) if self.trial else step
@@ -177,17 +183,15 @@ class Fallback:
             return None
         if self.trial is None:
             return Omit.NOTHING
-        if self._has_passed or self.trial.omit is Omit.EVERYTHING:
+        if self.trial.omit is Omit.GUARDS or self.trial.omitting_starts >= MAX_OMITTING_STARTS:
             return None
-        if self.trial.omitting_starts >= MAX_OMITTING_STARTS:
-            return None
-        if self.trial.omit is Omit.GUARDS:
-            return Omit.EVERYTHING
+        return Omit.GUARDS if has_guards and self._has_failed_again(error) else None
 
-        # The same state would have caused the same error.
-        if not self.trial.error.startswith(f"{type(error).__name__}:"):
-            return None
-        return Omit.GUARDS if has_guards else Omit.EVERYTHING
+    def _has_failed_again(self, error: Exception) -> bool:
+        """The same state would cause the same type of error, before the failed step is passed."""
+        if self.trial is None or self._has_passed:
+            return False
+        return self.trial.error.startswith(f"{type(error).__name__}:")
 
     def _restart(self, trial: Trial) -> None:
         if self._write(trial):

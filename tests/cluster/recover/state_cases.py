@@ -131,20 +131,18 @@ def guards_of_other_types_and_kill_counters_start_again():
 
 
 def fallback_omits_the_state_that_makes_a_script_fail():
-    for size, kinds, omitted in [
-        (2, [scripts.CountedSetup, scripts.Teacher], "NOT restore `features[0].calls`, so"),
-        (1, [scripts.HiddenSetup], "`features[0].pending`"),
-    ]:
-        job = ComparedJob(f"fallback-{size}", kinds=kinds)
-        job.interrupt(size, "forward 9", action="stop")
-        for _ in range(2):
-            assert job.start(size)[0] == -signal.SIGKILL, job.output()
-        if scripts.HiddenSetup in kinds:
-            # The collator's generator starts again too, so the result differs.
-            job.finish(size)
-        else:
-            job.assert_equals_baseline(size)
-        job.assert_output_contains(omitted)
+    job = ComparedJob("fallback-2", kinds=[scripts.CountedSetup, scripts.Teacher])
+    job.interrupt(2, "forward 9", action="stop")
+    for _ in range(2):
+        assert job.start(2)[0] == -signal.SIGKILL, job.output()
+    job.assert_equals_baseline(2)
+    job.assert_output_contains("NOT restore `features[0].calls`, so")
+
+    # No known guard explains this error, and dropping all state would change the result.
+    job = ComparedJob("fallback-1", kinds=[scripts.HiddenSetup])
+    job.interrupt(1, "forward 9", action="stop")
+    assert [job.start(1)[0] for _ in range(2)] == [-signal.SIGKILL, 1], job.output()
+    job.assert_output_contains("fails again with its state restored")
 
 
 def fallback_costs_no_state_if_the_error_has_another_cause():
@@ -155,8 +153,8 @@ def fallback_costs_no_state_if_the_error_has_another_cause():
     assert "NOT restore" not in job.output(), job.output()
 
     job.variables["IS_BROKEN"] = 1
-    exit_codes = [job.start(1)[0] for _ in range(3)]
-    assert exit_codes == [-signal.SIGKILL, -signal.SIGKILL, 1], job.output()
+    exit_codes = [job.start(1)[0] for _ in range(2)]
+    assert exit_codes == [-signal.SIGKILL, 1], job.output()
     del job.variables["IS_BROKEN"]
     job.assert_equals_baseline(1)
 

@@ -254,7 +254,7 @@ class KeptState:
         omitted: set[Key] = set()
         for values in self._saved["values"]:
             for entry, keys in _script_keys(values).items():
-                if trial.omit is Omit.EVERYTHING or entry in trial.guards:
+                if entry in trial.guards:
                     omitted.update(keys)
                     del values[entry]
                 elif entry[0] == LOOP:
