@@ -119,6 +119,14 @@ def test_irregular_times_need_a_frequency_and_are_then_averaged():
         make_points(3600 * numpy.arange(100)).series(DAILY)
 
 
+def test_summed_steps_add_their_values_and_keep_their_gaps():
+    days = numpy.delete(numpy.arange(30), 5)
+    times = (86_400 * days[:, None] + 3600 * numpy.array([1, 7, 12])).ravel()
+    points = make_points(times, numpy.full(len(times), 2.0))
+    (series,), notes = points.series(infer_frequency([times], "D", "t"), sums_values=True)
+    assert numpy.isnan(series.values[5]) and (series.values[days] == 6).all() and not notes
+
+
 def test_duplicate_times_conflict_only_if_many_have_different_values():
     times = 86_400 * numpy.arange(200)
     assert not make_points(numpy.tile(times, 2), numpy.tile(1.0 * times, 2)).describe_conflict()

@@ -208,13 +208,17 @@ impl<'a> AutoMlRequest<'a> {
             return invalid(&format!("ValidationFraction is {value}, expected 0.01 to 0.5."));
         }
 
-        let aggregation = self.config["Transformations"]["Aggregation"][self.target()].as_str();
         let algorithms = &self.config["CandidateGenerationConfig"]["AlgorithmsConfig"];
         values::reject_if_used(&[
-            ("An Aggregation other than avg", aggregation.is_some_and(|it| it != "avg")),
+            ("An Aggregation other than avg or sum", !matches!(self.aggregation(), "avg" | "sum")),
             ("A validation channel for a forecast", self.is_forecast && validation_channels > 0),
             ("AlgorithmsConfig", !array_items(&algorithms[0]["AutoMLAlgorithms"]).is_empty()),
         ])
+    }
+
+    /// Returns how a forecast merges the target's values in one step. AWS sums them by default.
+    fn aggregation(&self) -> &str {
+        self.config["Transformations"]["Aggregation"][self.target()].as_str().unwrap_or("sum")
     }
 
     fn validation_fraction(&self) -> Option<f64> {
@@ -251,6 +255,7 @@ impl<'a> AutoMlRequest<'a> {
                 ("horizon", config["ForecastHorizon"].to_string()),
                 ("quantiles", parse_quantiles(&string_items(&config["ForecastQuantiles"]))?),
                 ("series_columns", json!(series).to_string()),
+                ("sum_values", (self.aggregation() == "sum").to_string()),
                 ("time_column", escape_column_name(get_str(names, "TimestampAttributeName"))),
             ]);
         }
@@ -436,6 +441,7 @@ mod tests {
         let expected = json!({
             "target": "sold", "time_column": "day", "series_columns": r#"["item","shop, town"]"#,
             "frequency": "W", "horizon": "4", "quantiles": "0.05,0.7", "time": "600", "trials": "100",
+            "sum_values": "true",
         });
         assert_eq!(hyperparameters(&request), expected);
     }

@@ -238,8 +238,9 @@ def finish(job: Job, data: PreparedData, result: TrainingResult) -> None:
 
 def check_settings(settings: dict[str, Any]) -> None:
     """Refuses settings that would have no effect."""
-    if settings["known"] and not settings["horizon"]:
-        raise InputError("`known` is for forecasts: set `horizon`, or remove it")
+    for name in ("known", "sum_values"):
+        if settings[name] and not settings["horizon"]:
+            raise InputError(f"`{name}` is for forecasts: set `horizon`, or remove it")
     for name in ("positive", "weight"):
         if settings[name] and settings["horizon"]:
             raise InputError(f"`{name}` does not apply to a forecast: remove it")

@@ -13,7 +13,7 @@ CHECKPOINT_FILE = "automl-checkpoint.npz"
 # The attributes of `Search` (described there) that are saved under the key "plan". The names are part of the format.
 SEARCH_STATE_ATTRIBUTES = ("compared", "rate", "cost", "most", "reserve")
 # Checkpoints from before these settings existed must still match.
-LATER_SETTINGS = ("positive", "weight", "known")
+LATER_SETTINGS = ("positive", "weight", "known", "sum_values")
 
 
 def describe_settings(job: Job) -> str:

@@ -92,6 +92,8 @@ class Forecaster:
     levels: list[float]
     # True if the training data has no negative values.
     is_positive: bool
+    # Whether the values in one step are added up instead of averaged.
+    sums_values: bool = field(default=False, kw_only=True)
     # The base forecast blends the naive forecasts with these weights. The ensemble predicts a correction in
     # `soft_log` space, which is clipped to `limits`, the range seen in training.
     weights: list[float] = field(default_factory=list)

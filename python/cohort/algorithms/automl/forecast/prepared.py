@@ -173,7 +173,11 @@ def serving_table(
 
 
 def read(
-    table: FlowTable, forecast_columns: ForecastColumns, requested_frequency: str, horizon: int
+    table: FlowTable,
+    forecast_columns: ForecastColumns,
+    requested_frequency: str,
+    horizon: int,
+    sums_values: bool,
 ) -> tuple[Frequency, list[Series], list[KnownColumn], list[str]]:
     """Returns the frequency, the series, the known columns, and warnings about rows that were merged, moved or
     dropped.
@@ -197,7 +201,7 @@ def read(
     if uses_utc:
         step, observations = read_with_frequency(False)
 
-    series, messages = observations.series(step)
+    series, messages = observations.series(step, sums_values=sums_values)
     known_columns = []
     used_rows = len(observations.times)
     if forecast_columns.known:
@@ -392,7 +396,7 @@ def prepare_forecast(
         forecast_columns = columns.find_columns(table, settings)
         recent_rows, size_messages = keep_recent_rows(table, forecast_columns, horizon, may_sample)
         step, series, known_columns, messages = read(
-            recent_rows, forecast_columns, settings["frequency"], horizon
+            recent_rows, forecast_columns, settings["frequency"], horizon, settings["sum_values"]
         )
         messages += size_messages
         steps = check_length(series, step, horizon)
@@ -426,6 +430,7 @@ def prepare_forecast(
         levels,
         is_positive,
         known=known_columns,
+        sums_values=settings["sum_values"],
     )
     target = Target(forecast_columns.target, "regression", settings["metric"] or "mae")
 

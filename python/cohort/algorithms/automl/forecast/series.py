@@ -81,10 +81,13 @@ class Observations:
             f"{format_time(self.times[conflicts[0]])}, expected one per timestamp"
         )
 
-    def series(self, frequency: Frequency, max_steps: int = 0) -> tuple[list[Series], list[str]]:
+    def series(
+        self, frequency: Frequency, max_steps: int = 0, sums_values: bool = False
+    ) -> tuple[list[Series], list[str]]:
         """Returns the series on the grid, and warnings about merged or moved rows.
 
-        A nonzero `max_steps` keeps only that many trailing steps of each series.
+        A nonzero `max_steps` keeps only that many trailing steps of each series. The values in one step are
+        averaged, unless `sums_values` is set.
         """
         all_series = []
         off_grid_count = 0
@@ -113,9 +116,12 @@ class Observations:
 
             positions = steps[steps >= start] - start
             recent_values = values[steps >= start]
+            counts = numpy.bincount(positions)
+            divisors = counts > 0 if sums_values else counts
+            # A step without values becomes NaN.
             with numpy.errstate(invalid="ignore"):
-                means = numpy.bincount(positions, recent_values) / numpy.bincount(positions)
-            all_series.append(Series(key, means, anchor, -start))
+                step_values = numpy.bincount(positions, recent_values) / divisors
+            all_series.append(Series(key, step_values, anchor, -start))
 
         if off_grid_count > 2 * MAX_OFF_GRID_FRACTION * len(self.times):
             raise InputError(
@@ -124,7 +130,8 @@ class Observations:
             )
 
         warnings = []
-        if duplicate_count := sum(map(len, self.repeats())):
+        duplicate_count = sum(map(len, self.repeats()))
+        if duplicate_count and not sums_values:
             warnings.append(
                 f"a timestamp is repeated in {format_count(duplicate_count, 'row')}: its values are averaged, not added"
             )
@@ -133,7 +140,7 @@ class Observations:
                 f"times such as {first_off_grid} lie between the steps of {frequency}, and are rounded to "
                 f"the nearest step: {format_count(off_grid_count, 'row')}"
             )
-        if merged_count:
+        if merged_count and not sums_values:
             warnings.append(
                 f"the values in the same step of {frequency} are averaged, not added: "
                 f"{format_count(len(self.times), 'row')} are merged into {format_count(len(self.times) - merged_count - duplicate_count, 'value')}"

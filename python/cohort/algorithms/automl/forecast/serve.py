@@ -141,7 +141,9 @@ class Served(table.Served):
                 f"the request has {len(points.keys):,} series, expected at most {max_series:,}"
             )
 
-        request_series, warnings = points.series(forecaster.frequency, forecaster.lags.lookback)
+        request_series, warnings = points.series(
+            forecaster.frequency, forecaster.lags.lookback, forecaster.sums_values
+        )
         tables.notes += warnings
         if forecaster.known:
             known_rows = self.known_rows(rows)
