@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from functools import cached_property
@@ -23,6 +24,17 @@ LABEL_KIND_BY_PREDICTOR_TYPE = {
     "multiclass_classifier": tables.CLASSES,
     "regressor": tables.NUMBERS,
 }
+# JumpStart always passes one of these archives as the `model` channel. They hold no trees.
+PLACEHOLDER_MODEL = re.compile(r"(sourcedir|train-(lightgbm|catboost)-\w+-model)\.tar\.gz")
+
+
+def refuse_initial_model(files: Sequence[Path], algorithm: str) -> None:
+    for path in files:
+        if not PLACEHOLDER_MODEL.fullmatch(path.name):
+            sys.exit(
+                f"the `model` channel has {path.name}, but {algorithm} cannot continue from a model: "
+                "remove the channel to train from scratch"
+            )
 
 
 def tuned_metric(job: Job) -> str | None:
@@ -68,7 +80,7 @@ class TabularProblem:
         if len(train_names := channels.keys() & {"train", "training"}) != 1:
             sys.exit("expected one channel with the name train")
         if "model" in channels:
-            job.log("warning: the `model` channel has no effect here: training starts from scratch")
+            refuse_initial_model(channels["model"].files(), job.schema["name"])
         if job.gpus:
             job.log(f"{job.schema['name']} trains on the CPU: the GPUs are not used")
 

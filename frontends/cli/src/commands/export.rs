@@ -60,6 +60,10 @@ pub async fn export(global: &GlobalArgs, args: &ExportArgs) -> Result<()> {
         let mut model = AdapterEditor::new(&descriptor, weights)?;
         model.set_default_adapter(name)?;
         descriptor = model.descriptor();
+    } else if args.format != ExportFormat::Peft
+        && let Ok(model) = AdapterEditor::new(&descriptor, weights)
+    {
+        require_default_adapter(&model)?;
     }
 
     let export_model = || {
@@ -105,7 +109,7 @@ pub async fn export(global: &GlobalArgs, args: &ExportArgs) -> Result<()> {
     if args.format != ExportFormat::Peft
         && let Ok(model) = AdapterEditor::new(&descriptor, weights)
     {
-        report_adapters(&model, args.adapter.is_some(), dtype);
+        report_merged_adapter(&model, dtype);
     }
     staging.publish(global, bytes)
 }
@@ -180,8 +184,19 @@ fn stream_folder(export: &FolderExport, folder: &Path) -> Result<()> {
     })
 }
 
-/// Reports which adapter was merged or left out, because the exported files do not show it.
-fn report_adapters(model: &AdapterEditor, has_adapter_flag: bool, dtype: OutputDtype) {
+/// Refuses a model whose export would leave out all of its adapters.
+fn require_default_adapter(model: &AdapterEditor) -> Result<()> {
+    let names = model.adapter_names();
+    if names.is_empty() || names.iter().any(|name| name == model.default_adapter()) {
+        return Ok(());
+    }
+    let message = format!("the model has adapters ({}), but no default one", names.join(", "));
+    Err(CliError::usage(message)
+        .with_hint("--adapter NAME merges one, and --adapter base exports the model without them"))
+}
+
+/// Reports which adapter was merged, because the exported files do not show it.
+fn report_merged_adapter(model: &AdapterEditor, dtype: OutputDtype) {
     let names = model.adapter_names();
     let selected_adapter = model.default_adapter();
     if names.iter().any(|name| name == selected_adapter) {
@@ -191,11 +206,6 @@ fn report_adapters(model: &AdapterEditor, has_adapter_flag: bool, dtype: OutputD
                 "note: bf16 rounds away an adapter's smallest updates; --dtype f32 keeps them"
             );
         }
-    } else if !names.is_empty() && !has_adapter_flag {
-        eprintln!(
-            "warning: the model has no default adapter, so all adapters are omitted ({}): --adapter NAME merges one",
-            names.join(", ")
-        );
     }
 }
 
