@@ -2,6 +2,7 @@
 """How long `fit()` of the SageMaker SDK takes for a script of three lines.
 
 Usage: cluster up & eval "$(cluster env)"; benches/fit.py
+The cluster needs `coordinator.refuse_ignored_protections = false`.
 Needs the package `sagemaker<3`. The first job installs scikit-learn, unless the host has done that before.
 """
 

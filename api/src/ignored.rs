@@ -78,7 +78,7 @@ pub fn refuse_protections(settings: &[IgnoredSetting]) -> Result<(), String> {
 
     Err(format!(
         "this cluster refuses protections that it cannot give: {}; remove them from the request, \
-         or ask an administrator about coordinator.refuse_ignored_protections",
+         or set coordinator.refuse_ignored_protections = false in cluster.toml to go without them",
         descriptions.join(", ")
     ))
 }

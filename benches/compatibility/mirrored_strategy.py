@@ -88,6 +88,9 @@ def main(binary: str) -> None:
         script.write_text(TRAINING_SCRIPT)
 
         cluster = Cluster(binary, folder, "--dir", str(folder / "cluster"))
+        (cluster.folder / "cluster.toml").write_text(
+            "coordinator.refuse_ignored_protections = false\n"
+        )
         with cluster.up("--workers=2", "--slots=1"):
             os.environ.update(cluster.run_json("env"))
             assert os.environ["AWS_ENDPOINT_URL"].startswith("http://127.0.0.1:")

@@ -201,6 +201,8 @@ class MinimalHost:
 
     def check(self, version: str, cases: list[str]) -> bool:
         has_passed = True
+        settings = "coordinator.refuse_ignored_protections = false\n"
+        (self.folder / "cluster.toml").write_text(settings)
         with Cluster(self.program, self.folder).up("--slots=6", env=self.variables):
             for name in cases:
                 started_at = time.monotonic()

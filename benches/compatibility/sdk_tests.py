@@ -77,8 +77,7 @@ class Runner:
             log_path.with_suffix(".cluster.log").open("w") as cluster_log,
         ):
             cluster.env = self.cluster_environment(file, folder)
-            if file == ENCRYPTED_FILE:
-                cluster.env["COHORT_CONFIG"] = str(write_encrypting_config(Path(folder)))
+            cluster.env["COHORT_CONFIG"] = str(write_config(Path(folder), file == ENCRYPTED_FILE))
             cluster.start_local(f"--slots={SLOTS}", stderr=cluster_log)
             environment = cluster.env | cluster.run_json("env") | {"TMPDIR": folder}
             self.run_pytest(file, names, environment, log_path)
@@ -171,13 +170,17 @@ class Runner:
         return folder
 
 
-def write_encrypting_config(folder: Path) -> Path:
-    key_file = folder / "key"
-    key_file.touch(0o600)
-    key_file.write_text(secrets.token_hex(32))
+def write_config(folder: Path, is_encrypted: bool) -> Path:
+    # The SDK's tests ask for KMS keys and VPCs.
+    settings = "[coordinator]\nrefuse_ignored_protections = false\n"
+    if is_encrypted:
+        key_file = folder / "key"
+        key_file.touch(0o600)
+        key_file.write_text(secrets.token_hex(32))
+        settings += f'[store.encryption]\nkey_file = "{key_file}"\n'
 
     config = folder / "cluster.toml"
-    config.write_text(f'[store.encryption]\nkey_file = "{key_file}"\n')
+    config.write_text(settings)
     return config
 
 

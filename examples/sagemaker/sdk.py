@@ -1,6 +1,7 @@
 """Trains and serves a scikit-learn model with the SageMaker SDK:
 
-    cluster up &
+    echo 'coordinator.refuse_ignored_protections = false' > sdk.toml
+    cluster up --config sdk.toml &
     eval "$(cluster env)"
     python sdk.py
 """

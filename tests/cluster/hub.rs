@@ -306,7 +306,8 @@ fn start_with_catalogue(folder: &Path) -> (MockHub, RunningProcess, PathBuf) {
 
     let catalogue_file = folder.join("entries.toml");
     let config = folder.join("cluster.toml");
-    std::fs::write(&config, format!("cluster.catalogue = {catalogue_file:?}")).expect("written");
+    let settings = format!("cluster.catalogue = {catalogue_file:?}\n");
+    std::fs::write(&config, settings + crate::sagemaker::IGNORE_PROTECTIONS).expect("written");
     let mut args = Vec::from_iter("--json up --port 0 --slots 4 --config".split(' '));
     args.extend(config.to_str());
 
@@ -534,8 +535,9 @@ fn check_hub_import(with_sdk: bool) {
     let local_dir = folder.join("local");
     let local_run = run(&mut hub.configure(submit_local(&job, &local_dir, &[]))).expect_code(0);
 
-    let mut cluster =
-        RunningProcess::start(&mut hub_command(&["up", "--port", "0", "--slots", "2"]));
+    let config = crate::sagemaker::write_sdk_config(&dir);
+    let up_args = ["up", "--port", "0", "--slots", "2", "--config", &config];
+    let mut cluster = RunningProcess::start(&mut hub_command(&up_args));
     cluster.wait_for("up", |event| event["event"] == "up");
     let submit =
         |name: &str| run_cli(&["submit", job.to_str().expect("UTF-8"), "--follow", "--set", name]);

@@ -134,6 +134,21 @@ pub fn run_client_script(
     output
 }
 
+/// The SageMaker SDK needs this setting, because it asks for encryption when it uploads code.
+pub const IGNORE_PROTECTIONS: &str = "coordinator.refuse_ignored_protections = false\n";
+
+/// Writes a config file with [`IGNORE_PROTECTIONS`] next to `cluster_dir`, and returns its path.
+pub fn write_sdk_config(cluster_dir: &Path) -> String {
+    let config = cluster_dir.with_file_name("sdk.toml");
+    fs::create_dir_all(config.parent().expect("a folder")).expect("created");
+    fs::write(&config, IGNORE_PROTECTIONS).expect("written");
+    config.to_str().expect("UTF-8").to_owned()
+}
+
+fn cluster_up_for_sdk(cluster_dir: &Path, slots: u32) -> common::RunningProcess {
+    cluster_up_with_slots(cluster_dir, slots, &["--config", &write_sdk_config(cluster_dir)])
+}
+
 /// Runs scripts from the `sagemaker` folder with boto3. The scripts contain the assertions.
 fn run_boto3_scripts(scripts: &str) {
     run_scripts_in_env("COHORT_MOTO_SERVER", scripts);
@@ -145,7 +160,7 @@ fn run_scripts_in_env(env_var: &str, scripts: &str) {
     let Some(python) = find_python(env_var) else { return };
     let temp_dir = new_scratch_dir();
     let cluster_dir = temp_dir.join("c");
-    let _cluster = cluster_up_with_slots(&cluster_dir, 2, &[]);
+    let _cluster = cluster_up_for_sdk(&cluster_dir, 2);
 
     for script in scripts.split(' ') {
         let script = repo_path(&format!("tests/cluster/sagemaker/{script}.py"));
@@ -463,7 +478,7 @@ fn jobs_cannot_modify_data_they_do_not_own() {
 fn version_3_of_the_sdk_trains_and_serves() {
     let Some(python) = find_python("COHORT_TEST_SAGEMAKER3") else { return };
     let cluster_dir = &*new_scratch_dir().join("c");
-    let _cluster = cluster_up_with_slots(cluster_dir, 2, &[]);
+    let _cluster = cluster_up_for_sdk(cluster_dir, 2);
 
     let script = repo_path("examples/sagemaker/v3.py");
     let output =
@@ -518,7 +533,7 @@ fn a_processing_job_runs_on_several_instances() {
     let Some(python) = find_python("COHORT_TEST_SAGEMAKER") else { return };
     let temp_dir = &*new_scratch_dir();
     let cluster_dir = temp_dir.join("c");
-    let _cluster = cluster_up_with_slots(&cluster_dir, 2, &[]);
+    let _cluster = cluster_up_for_sdk(&cluster_dir, 2);
 
     let [script, job_script] = ["process.py", "split.py"].map(|name| temp_dir.join(name));
     fs::write(&script, PROCESSING_SCRIPT).expect("written");
@@ -554,7 +569,7 @@ fn a_function_runs_as_a_job() {
     let Some(python) = find_python("COHORT_TEST_SAGEMAKER") else { return };
     let temp_dir = &*new_scratch_dir();
     let cluster_dir = temp_dir.join("c");
-    let _cluster = cluster_up_with_slots(&cluster_dir, 1, &[]);
+    let _cluster = cluster_up_for_sdk(&cluster_dir, 1);
 
     let [script, environment_file] =
         ["remote.py", "environment.yml"].map(|name| temp_dir.join(name));
@@ -572,7 +587,7 @@ fn a_function_runs_as_a_job() {
 fn the_sagemaker_sdk_trains_and_serves() {
     let Some(python) = find_python("COHORT_TEST_SAGEMAKER") else { return };
     let cluster_dir = &*new_scratch_dir().join("c");
-    let _cluster = cluster_up_with_slots(cluster_dir, 2, &[]);
+    let _cluster = cluster_up_for_sdk(cluster_dir, 2);
 
     let script = repo_path("examples/sagemaker/sdk.py");
     let output =

@@ -47,9 +47,9 @@ pub struct CoordinatorSection {
     /// and otherwise to "0s".
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cut_off_after: Option<TimeSpan>,
-    /// Refuse requests for protections that Cohort cannot give, such as KMS keys and VPCs, instead
-    /// of reporting them as ignored. Must be the same on all coordinators.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    /// Refuse requests for protections that Cohort cannot give, such as KMS keys and VPCs; false:
+    /// accept them, and report them as ignored. Must be the same on all coordinators.
+    #[serde(skip_serializing_if = "Clone::clone")]
     pub refuse_ignored_protections: bool,
 }
 
@@ -86,7 +86,7 @@ impl Default for CoordinatorSection {
             archive_after: TimeSpan::seconds(300),
             task_memory: ByteSize(0),
             cut_off_after: None,
-            refuse_ignored_protections: false,
+            refuse_ignored_protections: true,
         }
     }
 }

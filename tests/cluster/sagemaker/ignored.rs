@@ -14,15 +14,13 @@ fn members_without_effect_are_reported_in_records_and_logs() {
 }
 
 #[test]
-fn a_cluster_can_refuse_the_protections_that_it_cannot_give() {
+fn a_cluster_refuses_the_protections_that_it_cannot_give() {
     let Some(python) = find_python("COHORT_MOTO_SERVER") else { return };
     let temp_dir = new_scratch_dir();
     let cluster_dir = temp_dir.join("c");
-    let config = temp_dir.join("cluster.toml");
-    std::fs::write(&config, "[coordinator]\nrefuse_ignored_protections = true\n").expect("written");
     let script = repo_path("tests/cluster/sagemaker/protections.py");
-    let [config, script] = [&config, &script].map(|path| path.to_str().expect("UTF-8"));
+    let script = script.to_str().expect("UTF-8");
 
-    let _cluster = cluster_up_with_slots(&cluster_dir, 2, &["--config", config]);
+    let _cluster = cluster_up_with_slots(&cluster_dir, 2, &[]);
     run_client_script(&python, &cluster_dir, &[script]).expect_code(0);
 }

@@ -1,4 +1,4 @@
-"""Tests a cluster with `coordinator.refuse_ignored_protections = true`."""
+"""Tests that, by default, a cluster refuses the protections that it cannot give."""
 
 import json
 

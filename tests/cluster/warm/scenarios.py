@@ -176,7 +176,8 @@ def files():
 
 
 def estimator():
-    with local_cluster() as cluster:
+    (FOLDER / "sdk.toml").write_text("coordinator.refuse_ignored_protections = false\n")
+    with local_cluster("--config=sdk.toml") as cluster:
         os.environ.update(cluster.run_json("env"))
         sys.path[:0] = os.environ["PYTHONPATH"].split(":")
         sys.modules.pop("sitecustomize", None)
