@@ -17,7 +17,8 @@ fn workers_are_provisioned_for_a_multi_rank_job_and_released() {
     let machines = folder.join("machines");
     let _cluster = cluster_up_with_slots(&dir, 1, &[]);
     let hook = repo_path("examples/capacity/local.sh");
-    let flags = "capacity --max 5 --slots 1 --price 3600 --idle 500ms --every 200ms --";
+    let flags =
+        "capacity --share-token --max 5 --slots 1 --price 3600 --idle 500ms --every 200ms --";
     let paths = [&hook, &machines].map(|path| path.to_str().expect("UTF-8"));
     let mut autoscaler = spawn_cli(&dir, &flags.split(' ').chain(paths).collect::<Vec<_>>());
     autoscaler.wait_for("its start", |event| event["event"] == "pool");
@@ -41,6 +42,7 @@ fn workers_are_provisioned_for_a_multi_rank_job_and_released() {
 
     for (line, expected) in [
         ("--max 1 --min 2 true", "--min 2 is greater than --max 1"),
+        ("--max 1 true", "--share-token"),
         ("--max 1 false", "`false list pool` has failed"),
         ("--max 1 ./none", "cannot run `./none list pool`"),
     ] {
@@ -61,7 +63,7 @@ const START_CLUSTER_SCRIPT: &str = "set -e
 fn a_worker_runs_as_a_slurm_job_while_needed() {
     let folder = &*new_scratch_dir();
     let script = format!(
-        "{START_CLUSTER_SCRIPT}(cd ..; exec cluster capacity --max 2 --cpus 2 --label at=slurm --idle 500ms --every 200ms -- slurm --time=10 >pool.log) &
+        "{START_CLUSTER_SCRIPT}(cd ..; exec cluster capacity --share-token --max 2 --cpus 2 --label at=slurm --idle 500ms --every 200ms -- slurm --time=10 >pool.log) &
         cluster run --host-label at=slurm --ranks 2 -- sh -c 'echo rank $RANK'
         until grep -q stopped ../pool.log && [ -z \"$(squeue --noheader)\" ]; do sleep 0.2; done
         scontrol show job; cat ../pool.log"

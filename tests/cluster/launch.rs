@@ -397,8 +397,12 @@ fn a_host_joins_with_an_invitation_until_it_expires() {
     let folder = &*new_scratch_dir();
     let dir = folder.join("c");
     let _cluster = common::cluster_up_with_slots(&dir, 1, &[]);
+    let refusal = common::invoke_cli(&dir, &["invite"]).expect_code(2);
+    assert!(refusal.stderr.contains("roles are off"), "{refusal:?}");
+
     let invite = |validity: &str| {
-        let output = common::invoke_cli_json(&dir, &["invite", "--valid", validity]).expect_code(0);
+        let args = ["invite", "--share-token", "--valid", validity];
+        let output = common::invoke_cli_json(&dir, &args).expect_code(0);
         let file = folder.join(format!("valid-{validity}"));
         let text = output.last_json()["invitation"].as_str().expect("a text").to_owned();
         fs::write(&file, text).expect("written");

@@ -250,9 +250,9 @@ fn secrets_redirected_to_a_file_are_readable_only_by_its_owner() {
     let mode = |name: &str| fs::metadata(folder.join(name)).expect("there").permissions().mode();
 
     let script = r#"set -e; umask 022
-        "$0" invite >invitation; "$0" key create --user ann >key; "$0" env >variables; "$0" user list >users
+        "$0" invite --share-token >invitation; "$0" key create --user ann >key; "$0" env >variables; "$0" user list >users
         "$0" console --print >link
-        "$0" invite --valid 0s | cat >copied; ! "$0" --dir other join copied"#;
+        "$0" invite --share-token --valid 0s | cat >copied; ! "$0" --dir other join copied"#;
     let mut shell = std::process::Command::new("sh");
     shell.args(["-c", script, env!("CARGO_BIN_EXE_cluster")]).env_remove("COHORT_CONFIG");
     run(shell.env("COHORT_DIR", &dir).current_dir(folder)).expect_code(0);

@@ -173,7 +173,7 @@ impl FieldCollector<'_> {
         self.run("doctor", "--bundle");
         self.run("env", "--user user");
         self.run("console", "");
-        self.run("invite", "");
+        self.run("invite", "--share-token");
         self.run("workers", "");
         self.run("workers", "--all");
 

@@ -162,8 +162,8 @@ fn an_invitation_admits_a_limited_number_of_hosts() {
     let folder = &*new_scratch_dir();
     let (admin_config, _, _coordinator) = start_cluster(folder, 1);
 
-    write_invitation(&admin_config, "token", "invite --uses 1");
-    write_invitation(&admin_config, "early", "invite");
+    write_invitation(&admin_config, "token", "invite --share-token --uses 1");
+    write_invitation(&admin_config, "early", "invite --share-token");
     let first_worker = join(folder, "w0", "token", "w0");
     wait_for_workers(&admin_config, 1);
     assert_output_contains(
@@ -172,10 +172,9 @@ fn an_invitation_admits_a_limited_number_of_hosts() {
     );
     first_worker.stop();
 
-    // Unless roles are strict, an invitation without `--uses` still provides the cluster token.
-    // Scripts for earlier releases rely on that behaviour.
+    // Unless roles are strict, an invitation provides the cluster token on request.
     run_expecting(&admin_config, "roles on", 0);
-    write_invitation(&admin_config, "plain", "invite");
+    write_invitation(&admin_config, "plain", "invite --share-token");
     let token_worker = join(folder, "w4", "plain", "w4");
     eventually("its settings", || folder.join("w4/cluster.toml").exists().then_some(()));
     run_expecting(&folder.join("w4"), "user list", 0);

@@ -57,10 +57,13 @@ pub struct InviteArgs {
     /// How long the invitation is valid. Hosts that have joined stay in the cluster.
     #[arg(long, default_value = "1h", value_name = "TIME")]
     pub valid: TimeSpan,
-    /// How many hosts can use the invitation, at most 300 [default: 100 while roles are strict,
-    /// else any number].
+    /// How many hosts can use the invitation, at most 300 [default: 100].
     #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u32).range(1..=300))]
     pub uses: Option<u32>,
+    /// Give joining hosts the cluster token, and with it administrator access, instead of an
+    /// identity of their own. Required while roles are off.
+    #[arg(long)]
+    pub share_token: bool,
 }
 
 /// Arguments of `cluster join`.

@@ -77,6 +77,10 @@ pub struct CapacityArgs {
     /// How often to poll the queue and the machines.
     #[arg(long, value_name = "TIME", default_value = "10s")]
     every: TimeSpan,
+    /// Give joining hosts the cluster token, and with it administrator access, instead of an
+    /// identity of their own. Required while roles are off.
+    #[arg(long)]
+    share_token: bool,
     /// `slurm` with options of sbatch, `k8s` with options of kubectl, or your own program. It gets two more arguments:
     /// `start NAME`, `stop NAME` or `list POOL`.
     #[arg(required = true, trailing_var_arg = true, value_name = "HOOK")]
@@ -167,8 +171,8 @@ impl CapacityArgs {
             // The pods of `cluster launch k8s` already have the cluster's settings, and need no
             // invitation.
             if program != "k8s" {
-                // With strict roles, the invitation can be used by only 1 host.
-                let invitation = create_invitation(access, self.start_timeout, None, 1).await?;
+                let invitation =
+                    create_invitation(access, self.start_timeout, 1, self.share_token).await?;
                 hook.env("COHORT_INVITATION", invitation.to_string());
             }
         }
@@ -210,6 +214,9 @@ pub async fn run(global: &GlobalArgs, args: &CapacityArgs) -> Result<()> {
 
     // If the first listing fails, the setup is wrong. Later errors may be transient.
     let mut machines = Ok(list_machines(args, &access).await?);
+    if args.hook[0] != "k8s" {
+        super::join::check_credentials_for_hosts(&client, args.share_token).await?;
+    }
     let pool = &args.pool;
     let mut last_failure = String::new();
     let mut last_unmet_capability = None;

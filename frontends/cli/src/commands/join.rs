@@ -10,6 +10,7 @@ use api::protocol::command::Precondition;
 use api::protocol::invitation::{EXPIRY_ENCRYPTION_LABEL, Invitation};
 use api::units::TimeSpan;
 use api::{Address, ExitClass, Name, Secret};
+use client::ClusterClient;
 use coordinator_core::kinds::team;
 use coordinator_core::kinds::team::identity::{InvitationSpec, IssuedCertificate};
 use store::{WorkerKey, open_secret, seal_secret};
@@ -31,7 +32,8 @@ const NO_RANDOMNESS_ERROR: &str = "cannot get random bytes from the OS";
 /// Prints an invitation.
 pub async fn invite(global: &GlobalArgs, args: &InviteArgs) -> Result<()> {
     let (access, _) = ClusterAccess::find(global)?;
-    let invitation = create_invitation(&access, args.valid, args.uses, DEFAULT_USES).await?;
+    let uses = args.uses.unwrap_or(DEFAULT_USES);
+    let invitation = create_invitation(&access, args.valid, uses, args.share_token).await?;
 
     let is_loopback = |address: &Address| address.ip().is_some_and(|ip| ip.is_loopback());
     if invitation.coordinators.iter().all(is_loopback) {
@@ -71,37 +73,41 @@ pub(super) fn load_authority(
     Ok(Some((ca_pem, CertificateAuthority::open(folder)?)))
 }
 
-/// Creates an invitation, with a client certificate that expires at the same time. `uses` limits
-/// how many hosts can join. It defaults to `default_uses` under strict roles
-/// (`cluster roles on --strict`), and is otherwise unlimited.
+/// Fails unless the cluster accepts hosts with their own identity or, with `shares_token`, hosts
+/// with the cluster token.
+pub(super) async fn check_credentials_for_hosts(
+    client: &ClusterClient,
+    shares_token: bool,
+) -> Result<()> {
+    let permissions = client.whoami().await?;
+    if shares_token && permissions.are_roles_strict {
+        return Err(CliError::usage(
+            "--share-token: strict roles never hand out the cluster token",
+        )
+        .with_hint("without the option, each host gets an identity of its own"));
+    }
+    if !shares_token && !permissions.are_roles_on {
+        let message = "roles are off, so a joining host cannot get an identity of its own";
+        return Err(CliError::usage(message).with_hint(
+            "run `cluster roles on` first, or pass --share-token to give the cluster token, and \
+             with it administrator access, to anyone who has the invitation",
+        ));
+    }
+    Ok(())
+}
+
+/// Creates an invitation for `uses` hosts, with a client certificate that expires at the same time.
+/// Each host gets its own identity or, with `shares_token`, the cluster token.
 pub(super) async fn create_invitation(
     access: &ClusterAccess,
     validity: TimeSpan,
-    uses: Option<u32>,
-    default_uses: u32,
+    uses: u32,
+    shares_token: bool,
 ) -> Result<Invitation> {
     let token = access.cluster_token()?;
     let authority = load_authority(access)?;
-
-    let connection = async {
-        let client = access.connect().await?.in_project("");
-        Ok::<_, CliError>((client.whoami().await?, client))
-    };
-    let use_limit = match connection.await {
-        // Without strict roles or --uses, the invitation hands out the cluster token, which scripts
-        // for earlier releases rely on.
-        Ok((permissions, client)) => uses
-            .or(permissions.are_roles_strict.then_some(default_uses))
-            .map(|uses| (client, uses, permissions.are_roles_on)),
-        Err(error) if uses.is_none() => {
-            eprintln!(
-                "warning: the invitation hands out the cluster's token, and strict roles reject it: {}",
-                error.message()
-            );
-            None
-        }
-        Err(error) => return Err(error),
-    };
+    let client = access.connect().await?.in_project("");
+    check_credentials_for_hosts(&client, shares_token).await?;
 
     let id = store::nonce();
     let expires_ms = output::now_ms().saturating_add(validity.as_millis());
@@ -110,32 +116,25 @@ pub(super) async fn create_invitation(
         seal_secret(key, name, &Secret::new(text))
             .ok_or_else(|| CliError::internal(NO_RANDOMNESS_ERROR))
     };
-    let id_suffix = use_limit.as_ref().map(|_| format!(" {id}")).unwrap_or_default();
     let join_token =
-        Secret::new(encrypt(&token, EXPIRY_ENCRYPTION_LABEL, format!("{expires_ms}{id_suffix}"))?);
+        Secret::new(encrypt(&token, EXPIRY_ENCRYPTION_LABEL, format!("{expires_ms} {id}"))?);
 
-    if let Some((client, uses, gives_identity)) = use_limit {
-        let mut certificates = Vec::new();
-        if let Some((_, authority)) = authority.as_ref().filter(|_| gives_identity) {
-            for _ in 0..uses {
-                let (certificate, key, hash) = authority.issue_worker()?;
-                let ciphertext = encrypt(
-                    &join_token,
-                    CERTIFICATE_SECRET_NAME,
-                    serde_json::json!([certificate, key]).to_string(),
-                )?;
-                certificates.push(IssuedCertificate { hash, encrypted_bundle: ciphertext });
-            }
+    let gives_identity = !shares_token;
+    let mut certificates = Vec::new();
+    if let Some((_, authority)) = authority.as_ref().filter(|_| gives_identity) {
+        for _ in 0..uses {
+            let (certificate, key, hash) = authority.issue_worker()?;
+            let ciphertext = encrypt(
+                &join_token,
+                CERTIFICATE_SECRET_NAME,
+                serde_json::json!([certificate, key]).to_string(),
+            )?;
+            certificates.push(IssuedCertificate { hash, encrypted_bundle: ciphertext });
         }
-        let spec = InvitationSpec {
-            expires_ms,
-            max_uses: uses,
-            use_count: 0,
-            gives_identity,
-            certificates,
-        };
-        client.apply::<team::Invitation>(id, &spec, BTreeMap::new(), Precondition::Absent).await?;
     }
+    let spec =
+        InvitationSpec { expires_ms, max_uses: uses, use_count: 0, gives_identity, certificates };
+    client.apply::<team::Invitation>(id, &spec, BTreeMap::new(), Precondition::Absent).await?;
 
     let tls = authority.map(|(ca_pem, authority)| {
         authority
