@@ -78,8 +78,9 @@ def server(monkeypatch):
     monkeypatch.setattr(socket, "getaddrinfo", lookup)
     monkeypatch.setattr(socket.socket, "connect", connect)
     for name in list(os.environ):
-        if name.lower().endswith("_proxy") or name == media.HOSTS_VARIABLE:
+        if name.lower().endswith("_proxy"):
             monkeypatch.delenv(name)
+    monkeypatch.setenv(media.HOSTS_VARIABLE, "files.test,far.test")
 
     threading.Thread(target=server.serve_forever, args=(0.005,), daemon=True).start()
     yield server
@@ -99,10 +100,10 @@ def predict(inputs, respond=lambda path: Path(path).read_bytes(), task="image-cl
 @pytest.mark.parametrize(
     ("host", "addresses", "rules", "is_allowed"),
     [
-        ("a.test", ["10.0.0.1", "::1"], None, True),
-        ("a.test", ["169.254.169.254"], None, False),
-        ("a.test", ["fd00:ec2::254"], None, False),
-        ("a.test", ["100.100.100.200"], None, False),
+        ("a.test", ["10.0.0.1", "::1"], ["a.test"], True),
+        ("a.test", ["169.254.169.254"], ["a.test"], False),
+        ("a.test", ["fd00:ec2::254"], ["a.test"], False),
+        ("a.test", ["100.100.100.200"], ["a.test"], False),
         ("a.test", ["169.254.7.7"], ["a.test", "0.0.0.0/0"], False),
         ("a.test", ["8.8.8.8"], [], False),
         ("a.test", ["8.8.8.8"], ["public"], True),
@@ -126,7 +127,15 @@ def test_link_local_addresses_are_rejected_even_after_a_redirect(server, host):
     assert len(server.paths) == 1
 
 
-def test_other_urls_work_until_the_setting_restricts_them(server, monkeypatch):
+def test_private_addresses_are_rejected_by_default(server, monkeypatch):
+    monkeypatch.delenv(media.HOSTS_VARIABLE)
+    with pytest.raises(RequestError, match="media_hosts"):
+        predict(server.url)
+    assert server.paths == []
+    assert media.rejection_reason("a.test", ["8.8.8.8"], media.configured_rules()) is None
+
+
+def test_only_the_hosts_in_the_setting_are_requested(server, monkeypatch):
     assert predict(f"{server.url}/?to=/a b.png") == b"pixels"
     # Each request resolves its host once, because a second lookup could return a different address.
     assert server.lookups.count("files.test") == len(server.paths) == 2

@@ -87,8 +87,8 @@ pub struct WorkerSection {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub stream_cache_size: Option<ByteSize>,
     /// Hosts that Hugging Face models may contact to fetch a URL in a request: names, "*.domain",
-    /// networks, or "public" for all public addresses. Link-local addresses are always rejected. By
-    /// default, every other address is allowed.
+    /// networks, or "public" for all public addresses. Link-local addresses are always rejected.
+    /// Default: only public addresses.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub media_hosts: Option<Vec<MediaHost>>,
     /// With `cluster roles on --strict`: the only project that this worker serves. Required if the

@@ -88,9 +88,7 @@ def rule_matches(rule: str, host: str, address: str | None) -> bool:
     return address is not None and normalize_address(address) in network
 
 
-def rejection_reason(
-    host: str, addresses: Sequence[str], rules: Sequence[str] | None
-) -> str | None:
+def rejection_reason(host: str, addresses: Sequence[str], rules: Sequence[str]) -> str | None:
     """Returns the reason that a host must not be contacted, or None.
 
     `addresses` is empty if only a proxy can resolve the host.
@@ -101,16 +99,16 @@ def rejection_reason(
         return f"`{host}` is a link-local or metadata address"
 
     candidates: Sequence[str | None] = addresses or [None]
-    if rules is None or all(
-        any(rule_matches(rule, host, it) for rule in rules) for it in candidates
-    ):
+    if all(any(rule_matches(rule, host, it) for rule in rules) for it in candidates):
         return None
-    return f"`{host}` is not among the hosts that worker.media_hosts allows"
+    return (
+        f"`{host}` is not among the hosts that worker.media_hosts allows "
+        "(by default, those with a public address)"
+    )
 
 
-def configured_rules() -> list[str] | None:
-    text = os.environ.get(HOSTS_VARIABLE)
-    return None if text is None else text.lower().replace(",", " ").split()
+def configured_rules() -> list[str]:
+    return os.environ.get(HOSTS_VARIABLE, "public").lower().replace(",", " ").split()
 
 
 def resolve(host: str) -> list[str]:
