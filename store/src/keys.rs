@@ -57,6 +57,11 @@ pub fn parse_run_description(key: &str) -> Option<Name> {
     }
 }
 
+/// Returns the key under which a job keeps its own tokenizer.
+pub fn tokenizer(job: &Name) -> String {
+    format!("jobs/{job}/tokenizer.json")
+}
+
 /// Returns the folder of a job's checkpoints.
 pub fn checkpoints(job: &Name) -> String {
     format!("jobs/{job}/checkpoints")

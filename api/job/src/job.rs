@@ -8,6 +8,7 @@ mod checks;
 mod output;
 mod overrides;
 mod parallel;
+mod paths;
 mod ranks;
 mod unset;
 
@@ -524,6 +525,7 @@ impl JobSpec {
             channel.uri = crate::channel::resolve_uri(&channel.uri, folder)
                 .map_err(|problem| invalid_uri_error(name, &channel.uri, &problem))?;
         }
+        spec.resolve_tokenizer_path(folder)?;
 
         spec.validate()?;
         Ok(spec)

@@ -3,6 +3,7 @@
 
 mod base_backup;
 mod base_copy;
+mod kept_tokenizer;
 mod preparation;
 mod store_files;
 mod task_queue;
@@ -22,6 +23,7 @@ use learners::LearnError;
 use store::{ChannelListing, ChannelRequest, Store, StoreError};
 
 use self::base_backup::BaseBackup;
+pub(crate) use self::kept_tokenizer::KeptTokenizer;
 pub(crate) use self::preparation::SharedPreparation;
 use self::store_files::StoreFiles;
 use crate::error::TrainError;

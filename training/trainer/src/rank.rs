@@ -20,7 +20,7 @@ use collective::{FlightRecorder, LaneTree};
 use ops::Device;
 use store::Store;
 
-use crate::channels::{ChannelOpener, SharedPreparation};
+use crate::channels::{ChannelOpener, KeptTokenizer, SharedPreparation};
 use crate::data_plane::tcp_options;
 use crate::error::TrainError;
 use crate::recovery::member::{GangMember, final_flight_log};
@@ -246,8 +246,20 @@ fn open_task(
     let channels = opener.localize()?;
     wait_out_store_outages(control);
 
-    let mut task = opener.open_task(channels)?;
+    let kept_tokenizer = KeptTokenizer::fetch(&assignment.spec, store)?;
+    let spec = kept_tokenizer.as_ref().map_or(&assignment.spec, |kept| &kept.spec);
+    let mut task = ChannelOpener { spec, ..opener }.open_task(channels)?;
     if let TrainingTask::Network(problem) = &mut task {
+        // Only at step 0 is the file certain to be the one that the checkpoints will fit.
+        let is_first_start = kept_tokenizer.is_none() && assignment.restore.is_none();
+        if is_first_start
+            && assignment.rank.0 == 0
+            && !assignment.spare
+            && let Some(json) = problem.descriptor.parameters["tokenizer"].as_str()
+        {
+            KeptTokenizer::keep(&assignment.spec, store, json)?;
+        }
+
         let reporter = progress_reporter(control.clone(), "the initial weights");
         problem.on_load_progress = Some(Arc::new(reporter));
     }

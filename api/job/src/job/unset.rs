@@ -46,6 +46,7 @@ impl JobSpec {
     /// Replaces the values of the unset settings with those of the run that this job continues,
     /// whatever the hardware and the ranks are now. Returns the settings that changed.
     pub fn restore_unset_settings(&mut self, old_job: &Self) -> Vec<String> {
+        self.restore_tokenizer_settings(old_job);
         let settings_before = self.unset_values();
         let Self { unset, resources, batch, queue, .. } = self;
 

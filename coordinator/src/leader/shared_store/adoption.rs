@@ -17,7 +17,7 @@ use coordinator_core::ownership::{adopted_id, tag_from_marker};
 use coordinator_core::store_move::StoreBase;
 use coordinator_core::{RecordKey, Records, stored_run};
 use store::ownership::{self, Heartbeat};
-use store::{FileTree, Store, StoreError, keys};
+use store::{FileTree, Store, StoreError, keys, with_retries};
 use tonic::{Code, Status};
 use tracing::warn;
 
@@ -242,8 +242,8 @@ async fn usable_checkpoints(
     Ok(run.checkpoints.iter().cloned().chain(by_step.into_values()).collect())
 }
 
-/// Copies a run's checkpoints and saved files to `id`, and points `run` at the copies. Returns
-/// warnings.
+/// Copies a run's checkpoints, tokenizer and saved files to `id`, and points `run` at the copies.
+/// Returns warnings.
 async fn copy_state(
     store: &Store,
     run: &mut StoredRun,
@@ -265,6 +265,8 @@ async fn copy_state(
             }
         });
     };
+
+    copy_tokenizer(store, &run.id, id).await?;
 
     let mut warnings = Vec::new();
     let mut first_corruption = None;
@@ -300,4 +302,14 @@ async fn copy_state(
         files.copy_saved(store, id, run.generation, &report_copied_bytes).await?;
     }
     Ok(warnings)
+}
+
+/// Copies the tokenizer that a job keeps in the store, if it has one.
+async fn copy_tokenizer(store: &Store, from: &Name, to: &Name) -> Result<(), StoreError> {
+    let source = keys::tokenizer(from);
+    let json = match with_retries(|| store.get(&source)).await {
+        Err(error) if error.is_not_found() => return Ok(()),
+        result => result?,
+    };
+    store.put(&keys::tokenizer(to), json).await
 }
