@@ -205,13 +205,18 @@ fn adapters_are_added_merged_and_validated() {
     assert_ne!(predict("both:1"), predict("tuned"));
     assert_eq!([predict("both:2"), predict("merged")], [predict("tuned"), predict("tuned")]);
 
-    for (model, message) in [("both:1", "omitted (mine, other)"), ("both:2", "`mine` is merged")] {
+    let refused_dir = folder.join("refused");
+    let export_args = ["export", "both:1", "--format", "safetensors", "-o", path_str(&refused_dir)];
+    let refusal = invoke_cli(&dir, &export_args).expect_code(2);
+    assert!(refusal.stderr.contains("adapters (mine, other), but no default"), "{refusal:?}");
+
+    for (model, flags) in [("both:1", vec!["--adapter", "base"]), ("both:2", vec![])] {
         let export_dir = folder.join(model);
-        let output = invoke_cli(
-            &dir,
-            &["export", model, "--format", "safetensors", "-o", path_str(&export_dir)],
-        );
-        assert!(output.expect_code(0).stderr.contains(message), "{message}");
+        let mut args =
+            vec!["export", model, "--format", "safetensors", "-o", path_str(&export_dir)];
+        args.extend(&flags);
+        let stderr = invoke_cli(&dir, &args).expect_code(0).stderr;
+        assert_eq!(stderr.contains("`mine` is merged"), flags.is_empty(), "{stderr}");
         let unimported_output =
             invoke_cli(&dir, &["predict", path_str(&export_dir), "--text", "a"]).expect_code(3);
         assert!(
