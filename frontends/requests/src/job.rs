@@ -1,12 +1,14 @@
 //! Fills in a job's defaults and validates it. A "library" is an algorithm that runs as a Python
 //! command rather than in the native trainer.
 
+use std::io::ErrorKind;
+
 use algorithms::{BASE_CHANNEL, ModelDescriptor};
 use api::config::StoreSection;
 use api::job::{Channel, JobError};
 use api::records::ModelRecord;
 use api::resources::JobCapacity;
-use api::schema::{AlgorithmSchema, Engine};
+use api::schema::{AlgorithmSchema, Engine, HyperparameterValue};
 use api::{JobSpec, ignored};
 use client::ClusterClient;
 use python::LibraryAlgorithm;
@@ -18,6 +20,8 @@ use crate::library;
 
 /// A smaller shard size is most likely a number whose unit was forgotten.
 const MIN_SHARD_BYTES: u64 = 1000;
+/// The hyperparameter that names the token with which a language model's texts end.
+const END_TOKEN: &str = "end_token";
 
 /// The model that a job starts from: the URI of its files, and its descriptor.
 pub type BaseModel = (String, ModelDescriptor);
@@ -86,10 +90,50 @@ pub fn resolve(spec: &mut JobSpec, base: Option<BaseModel>) -> Result<()> {
     let is_batch_size =
         |name: &String| name.ends_with("batch_size") && schema.engine == Engine::Network;
     let has_batch_size = spec.hyperparameters.keys().any(is_batch_size);
+    add_configured_end_token(spec)?;
     spec.resolve(&schema).map_err(RequestError::from).map_err(|error| match has_batch_size {
         true => error.with_hint("set the batch size with `global` in the table [batch]"),
         false => error,
-    })
+    })?;
+
+    // The default means nothing without a tokenizer, and would make `--resume` see a change in a
+    // job that was stored without it.
+    let default_end_token = HyperparameterValue::Text(String::new());
+    if spec.tokenizer_path().is_none()
+        && spec.hyperparameters.get(END_TOKEN) == Some(&default_end_token)
+    {
+        spec.hyperparameters.remove(END_TOKEN);
+    }
+    Ok(())
+}
+
+/// Takes an unset `end_token` from the `tokenizer_config.json` next to the job's tokenizer. The job
+/// then no longer needs that file.
+fn add_configured_end_token(spec: &mut JobSpec) -> Result<()> {
+    let Some(tokenizer_path) = spec.tokenizer_path() else { return Ok(()) };
+    if spec.hyperparameters.contains_key(END_TOKEN) {
+        return Ok(());
+    }
+
+    let path = tokenizer_path.with_file_name("tokenizer_config.json");
+    let unreadable = |problem: String| {
+        RequestError::usage(format!(
+            "cannot read `{}`: {problem}; repair it, or set hyperparameters.end_token",
+            path.display()
+        ))
+    };
+    let json = match std::fs::read(&path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
+        result => result.map_err(|error| unreadable(error.to_string()))?,
+    };
+    let config: serde_json::Value =
+        serde_json::from_slice(&json).map_err(|error| unreadable(error.to_string()))?;
+
+    let token = &config["eos_token"];
+    if let Some(text) = token.as_str().or(token["content"].as_str()) {
+        spec.hyperparameters.insert(END_TOKEN.into(), HyperparameterValue::Text(text.into()));
+    }
+    Ok(())
 }
 
 /// Applies `--set` to a job that is being resumed, and validates the result.

@@ -144,6 +144,9 @@ fn build_config(architecture: &Architecture, parameters: &TransformerConfig) -> 
     config["vocab_size"] = architecture.vocabulary.into();
     config["tie_word_embeddings"] = architecture.tied.into();
     config["dtype"] = "float32".into();
+    // Without a version, `transformers` takes a large tokenizer for Mistral's faulty one, and
+    // advises a fix that changes the tokens.
+    config["transformers_version"] = "5.0.0".into();
     with_special_token_ids(config, parameters)
 }
 

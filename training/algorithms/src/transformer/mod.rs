@@ -8,6 +8,7 @@ mod adapter_warnings;
 mod architecture;
 mod blocks;
 pub(crate) mod chat;
+mod end_token;
 mod examples;
 mod export;
 mod family;
@@ -164,8 +165,16 @@ impl Algorithm for Transformer {
         // checkpoints.
         let joins_plain_text =
             read_hyperparameter::<Option<String>>(spec, "text_layout")?.as_deref() != Some("model");
+        let end_token = read_hyperparameter::<Option<String>>(spec, "end_token")?;
+        let has_new_end_token = end_token::apply(
+            end_token.as_deref().unwrap_or_default(),
+            &tokenizer,
+            &mut parameters,
+        )?;
+        // A job from before `end_token` existed must resume, even if its documents run together.
+        let needs_separator = end_token.is_some() && base.is_none() && !joins_plain_text;
         // A model without special tokens was trained on joined text.
-        let uses_special_tokens = !joins_plain_text
+        let uses_special_tokens = (has_new_end_token || !joins_plain_text)
             && tokenizer.json().is_some()
             && (parameters.adds_start_token || !parameters.end_tokens.is_empty());
         if !uses_special_tokens || parameters.end_tokens.is_empty() {
@@ -201,6 +210,9 @@ impl Algorithm for Transformer {
             let data =
                 open_text(&channel, sequence_length, architecture.vocabulary, &tokenizer, layout)?;
             check_tokenizer(channel.name, &data, &tokenizer)?;
+            if needs_separator {
+                end_token::check_separated(channel.name, &data.report().warnings)?;
+            }
             Ok::<_, DataError>(data)
         };
         let train = open_channel(Channel::require(spec, channels, "train")?)?;
@@ -294,7 +306,7 @@ fn check_tokenizer(
     expected: &TextTokenizer,
 ) -> Result<(), DataError> {
     let actual = data.tokenizer();
-    if actual == expected.json().map(str::as_bytes) {
+    if actual.map_or(expected.json().is_none(), |json| expected.encodes_like(json)) {
         return Ok(());
     }
 

@@ -65,6 +65,12 @@ pub(super) fn schema() -> AlgorithmSchema {
             "Whether the output layer shares its weights with the token embeddings.",
         ),
         text("tokenizer", "", "Path of a tokenizer.json; empty: every byte is a token."),
+        text(
+            "end_token",
+            "",
+            "The token that ends a text; empty: eos_token in the tokenizer_config.json next to the \
+             tokenizer, else a usual one such as <|endoftext|>.",
+        ),
         choice(
             "text_layout",
             &["model", "joined"],

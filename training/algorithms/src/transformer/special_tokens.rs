@@ -21,6 +21,8 @@ pub(super) fn resolve_special_tokens(
     model: &ExternalModel,
 ) -> Result<TransformerConfig, AlgorithmError> {
     let tokenizer_config = &model.tokenizer_config;
+    let rebuilt_json = rebuild_llama_tokenizer(tokenizer_json, tokenizer_config);
+    let tokenizer_json = rebuilt_json.as_deref().unwrap_or(tokenizer_json);
     let mut tokens_by_role = named_tokens(tokenizer_config);
     let tokenizer =
         load_tokenizer_with_added_tokens(tokenizer_json, tokenizer_config, &tokens_by_role)?;
@@ -72,6 +74,31 @@ pub(super) fn resolve_special_tokens(
         named_tokens: tokens_by_role,
         ..TransformerConfig::new(architecture, &tokenizer)
     })
+}
+
+/// Returns the `tokenizer.json` that `transformers` builds for a `LlamaTokenizer` with
+/// `legacy: false`, if the file differs. Such a file adds a space after every special token, but
+/// `transformers` only at the start of a text.
+fn rebuild_llama_tokenizer(tokenizer_json: &str, tokenizer_config: &Value) -> Option<String> {
+    let class = tokenizer_config["tokenizer_class"].as_str()?;
+    if !matches!(class, "LlamaTokenizer" | "LlamaTokenizerFast")
+        || tokenizer_config["legacy"].as_bool() != Some(false)
+    {
+        return None;
+    }
+
+    let mut document: Value = serde_json::from_str(tokenizer_json).ok()?;
+    let steps = document["normalizer"]["normalizers"].as_array()?;
+    if !steps.iter().any(|step| step["type"] == "Prepend") || !document["pre_tokenizer"].is_null() {
+        return None;
+    }
+
+    let adds_space = tokenizer_config["add_prefix_space"].as_bool().unwrap_or(true);
+    let scheme = if adds_space { "first" } else { "never" };
+    document["normalizer"] = Value::Null;
+    document["pre_tokenizer"] =
+        json!({"type": "Metaspace", "replacement": "▁", "prepend_scheme": scheme, "split": false});
+    Some(document.to_string())
 }
 
 /// Returns a token's text, which is stored either as a string or as an object's `content` field.
@@ -169,4 +196,34 @@ fn parse_token_ids(file: &str, settings: &Value, key: &str) -> Result<Vec<u32>, 
         let message = format!("`{key}` is {value}, expected a token or a list of them");
         AlgorithmError::model_file(file, message)
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_llama_tokenizer_without_legacy_adds_no_space_after_a_special_token() {
+        let file = json!({
+            "version": "1.0",
+            "added_tokens": [{
+                "id": 2, "content": "</s>", "special": true,
+                "single_word": false, "lstrip": false, "rstrip": false, "normalized": false,
+            }],
+            "normalizer": {"type": "Sequence", "normalizers": [
+                {"type": "Prepend", "prepend": "▁"},
+                {"type": "Replace", "pattern": {"String": " "}, "content": "▁"},
+            ]},
+            "model": {"type": "BPE", "vocab": {"▁": 0, "a": 1, "</s>": 2}, "merges": []},
+        })
+        .to_string();
+        let rebuild = |legacy: bool| {
+            let config = json!({"tokenizer_class": "LlamaTokenizer", "legacy": legacy});
+            rebuild_llama_tokenizer(&file, &config)
+        };
+
+        assert_eq!(rebuild(true), None);
+        let tokenizer = TextTokenizer::from_json(&rebuild(false).expect("rebuilt")).expect("valid");
+        assert_eq!(tokenizer.encode("a</s>a").expect("encodes"), [0, 1, 2, 1]);
+    }
 }

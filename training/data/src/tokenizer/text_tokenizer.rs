@@ -38,6 +38,10 @@ impl std::fmt::Debug for TextTokenizer {
 }
 
 impl TextTokenizer {
+    /// The warning in a channel's report if its documents run together.
+    pub const NO_SEPARATOR_WARNING: &str =
+        "nothing separates the texts: the tokenizer has no known end token";
+
     /// Creates a tokenizer in which every UTF-8 byte is a token.
     pub fn byte_level() -> Self {
         Self { kind: TokenizerKind::Bytes }
@@ -95,6 +99,33 @@ impl TextTokenizer {
             TokenizerKind::Bytes => None,
             TokenizerKind::Json { text, .. } => Some(text),
         }
+    }
+
+    /// Returns whether the `tokenizer.json` in `json` gives every text the same IDs as this
+    /// tokenizer. The files may differ in their formatting, and in steps that [`Self::encode`] does
+    /// not use.
+    pub fn encodes_like(&self, json: &[u8]) -> bool {
+        if self.json().map(str::as_bytes) == Some(json) {
+            return true;
+        }
+        let other = str::from_utf8(json).ok().and_then(|text| Self::from_json(text).ok());
+        let other_rules = other.and_then(|other| other.encoding_rules());
+        other_rules.is_some() && other_rules == self.encoding_rules()
+    }
+
+    /// Returns everything that determines a text's IDs, as the library writes it.
+    fn encoding_rules(&self) -> Option<Value> {
+        let mut rules = serde_json::to_value(self.hf_tokenizer()?).ok()?;
+        rules["decoder"] = Value::Null;
+        for token in rules["added_tokens"].as_array_mut().into_iter().flatten() {
+            token["special"] = Value::Null;
+        }
+        for affix in ["continuing_subword_prefix", "end_of_word_suffix"] {
+            if rules["model"][affix] == "" {
+                rules["model"][affix] = Value::Null;
+            }
+        }
+        Some(rules)
     }
 
     /// Returns the start token that the `tokenizer.json`'s post-processor would prepend, if any.
@@ -451,6 +482,20 @@ mod tests {
         };
         assert_eq!(hf_token_count(&tokenizer.portable_json(true)), 2);
         assert_eq!(hf_token_count(&tokenizer.portable_json(false)), 1);
+    }
+
+    #[test]
+    fn tokenizers_are_compared_by_the_ids_that_they_give() {
+        let tokenizer = TextTokenizer::from_json(&json_with_start_token()).expect("valid");
+        let mut document: Value = serde_json::from_str(&byte_level_json()).expect("JSON");
+        document["decoder"] = Value::Null;
+        document["model"]["merges"] = json!([["h", "e"]]);
+        assert!(tokenizer.encodes_like(format!("{document:#}").as_bytes()));
+
+        document["model"]["merges"] = json!([]);
+        assert!(!tokenizer.encodes_like(document.to_string().as_bytes()));
+        assert!(!tokenizer.encodes_like(b""));
+        assert!(!TextTokenizer::byte_level().encodes_like(byte_level_json().as_bytes()));
     }
 
     #[test]
