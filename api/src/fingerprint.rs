@@ -1,7 +1,7 @@
 //! Compares numeric fingerprints. A fingerprint is a list of words that names everything, apart
 //! from the job itself, that can change the exact bits of a result.
 
-use crate::job::GradientPrecision;
+use crate::job::{DeviceKind, GradientPrecision, Precision};
 
 /// The word in the fingerprint of a job with bf16 gradients. There is none for f32.
 pub const BF16_GRADIENTS: &str = "gradients=bf16";
@@ -43,6 +43,24 @@ pub fn gradient_precision(fingerprint: &str) -> GradientPrecision {
         true => GradientPrecision::Bf16,
         false => GradientPrecision::F32,
     }
+}
+
+/// Returns the kind of device and the precision that a job's fingerprint names, if it names them.
+pub fn device_and_precision(fingerprint: &str) -> Option<(DeviceKind, Precision)> {
+    let device = match fingerprint.split(' ').next()? {
+        "cpu" => DeviceKind::Cpu,
+        "cuda" => DeviceKind::Cuda,
+        _ => return None,
+    };
+    // The precision follows the instruction set or the GPU's model. A CPU names the instructions
+    // with which it computes in bf16.
+    let precision = fingerprint.split(' ').find_map(|word| match word.rsplit_once('+')?.1 {
+        "tf32" => Some(Precision::Tf32),
+        "fp8" => Some(Precision::Fp8),
+        "bf16" | "avx512bf16" | "amx" => Some(Precision::Bf16),
+        _ => None,
+    });
+    Some((device, precision.unwrap_or(Precision::F32)))
 }
 
 struct FingerprintParts<'a> {
@@ -107,6 +125,19 @@ mod tests {
             compare(gpu, "cuda H100 cublas=13.2 kernels=aa arithmetic=1"),
             FingerprintChange::Other
         );
+    }
+
+    #[test]
+    fn a_fingerprint_names_its_device_and_precision() {
+        for (fingerprint, expected) in [
+            ("cpu x86_64 avx2+fma gradients=bf16", Some((DeviceKind::Cpu, Precision::F32))),
+            ("cpu x86_64 avx2+fma+bf16 arithmetic=1", Some((DeviceKind::Cpu, Precision::Bf16))),
+            ("cpu x86_64 avx512f+amx", Some((DeviceKind::Cpu, Precision::Bf16))),
+            ("cuda H200 sm_90x132+tf32 cublas=13.1", Some((DeviceKind::Cuda, Precision::Tf32))),
+            ("other", None),
+        ] {
+            assert_eq!(device_and_precision(fingerprint), expected, "{fingerprint}");
+        }
     }
 
     #[test]

@@ -125,6 +125,7 @@ impl Leader {
 
                 if let WorkloadSpec::Job(previous_spec) = &record.spec {
                     check_gradient_precision(workload, previous_spec, job)?;
+                    check_return_to_strict(workload, previous_spec, job)?;
 
                     let old = &previous_spec.resources;
                     let new = &job.resources;
@@ -202,6 +203,33 @@ impl Leader {
         self.write_workload(draft, record);
         Ok(workload.key())
     }
+}
+
+/// Refuses a return to strict determinism if the job has left its first device or precision.
+fn check_return_to_strict(
+    workload: &Workload,
+    previous_spec: &JobSpec,
+    new_spec: &JobSpec,
+) -> Result<(), Rejection> {
+    let returns_to_strict = previous_spec.parallel.determinism != Determinism::Strict
+        && new_spec.parallel.determinism == Determinism::Strict;
+    let first_fingerprint = workload.status.fingerprint.as_deref().filter(|_| returns_to_strict);
+    let Some(first) = first_fingerprint.and_then(fingerprint::device_and_precision) else {
+        return Ok(());
+    };
+
+    let differs = |spec: &JobSpec| (spec.resources.device, spec.resources.precision) != first;
+    // A failed job may not have trained with the changed settings.
+    let has_changed = differs(previous_spec) && workload.phase() != Phase::Failed;
+    if has_changed || differs(new_spec) {
+        return Err(Rejection::Conflict(format!(
+            "`{}` started with resources.device = \"{}\" and resources.precision = \"{}\" and has \
+             not kept them, so the result cannot be bit-identical: keep parallel.determinism = \
+             \"relaxed\"",
+            workload.name, first.0, first.1
+        )));
+    }
+    Ok(())
 }
 
 /// Refuses strict determinism unless the job has kept the gradient precision that it started with.
