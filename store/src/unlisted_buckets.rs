@@ -1,8 +1,8 @@
-//! Warns about cloud buckets that are not listed in the configuration.
+//! Guards against cloud buckets that are not listed in the configuration.
 //!
-//! Anyone can own such a bucket name, so a typo could send requests or results to a stranger. Each
-//! process prints one notice before using an unlisted bucket, and rejects the bucket in offline
-//! mode.
+//! Anyone can own such a bucket name, so a typo could send requests or results to a stranger. A
+//! name that resembles a known bucket is rejected, and so is work that would write to an unlisted
+//! bucket. Any other bucket is used after one notice per process, except in offline mode.
 
 use std::collections::BTreeSet;
 use std::io::Write;
@@ -11,7 +11,7 @@ use std::sync::Mutex;
 
 use api::config::StoreSection;
 use api::document::closest_name;
-use api::offline::{self, OfflineError};
+use api::offline;
 use serde_json::Value;
 
 use crate::default_bucket::DEFAULT_BUCKET;
@@ -24,25 +24,26 @@ static PRINTED_NOTICES: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
 /// Checks a bucket before a request to a public cloud. `bucket` is `NAME` for S3, or `gs://NAME`.
 ///
 /// # Errors
-/// Fails if the bucket is unlisted and this process is in offline mode.
+/// Fails if the bucket is unlisted, and it resembles a known one or this process is offline.
 pub(crate) fn check_bucket(config: &StoreSection, bucket: &str) -> Result<(), StoreError> {
     let uri = if bucket.contains("://") { bucket.to_owned() } else { format!("s3://{bucket}") };
-    let result = bucket_notice(config, &uri, &|known_uri| {
-        access_scope::check_manifest_uri(known_uri).is_ok()
-    });
-    if let Some(text) = result.map_err(|error| StoreError::Settings(error.to_string()))? {
+    let may_read = |known_uri: &str| access_scope::check_manifest_uri(known_uri).is_ok();
+    let notice = bucket_notice(config, &uri, false, &may_read).map_err(StoreError::Settings)?;
+    if let Some(text) = notice {
         print_once(&text);
     }
     Ok(())
 }
 
-/// Returns the notice for a bucket, or `None` if the configuration lists it. The notice suggests
-/// only buckets that `may_read` accepts, so that it does not reveal other projects' bucket names.
+/// Returns the notice for a bucket, `None` if the configuration lists it, or the reason for
+/// rejecting it. Only buckets that `may_read` accepts count as known, so that the result does not
+/// reveal other projects' bucket names.
 fn bucket_notice(
     config: &StoreSection,
     uri: &str,
+    is_written: bool,
     may_read: &dyn Fn(&str) -> bool,
-) -> Result<Option<String>, OfflineError> {
+) -> Result<Option<String>, String> {
     let configured_uris = configured_buckets(config);
     if configured_uris.contains(uri) {
         return Ok(None);
@@ -59,22 +60,32 @@ fn bucket_notice(
         .unwrap_or_default();
     let remedy = format!("{suggestion_text}add \"{uri}\" to store.cloud_buckets if it is yours");
 
-    offline::check_host_allowed(&format!("the bucket `{uri}` at {cloud}"), &remedy)?;
-    let level = if suggestion.is_some() { "warning" } else { "note" };
-    Ok(Some(format!(
-        "{level}: no setting lists the bucket `{uri}`, so it is looked up at {cloud}, where \
-         anyone could own that name: {remedy}"
-    )))
+    offline::check_host_allowed(&format!("the bucket `{uri}` at {cloud}"), &remedy)
+        .map_err(|error| error.to_string())?;
+    let problem = format!("no setting lists the bucket `{uri}`");
+    let risk = format!("at {cloud}, where anyone could own that name: {remedy}");
+    if is_written {
+        Err(format!("{problem}, so no results are written to it {risk}"))
+    } else if suggestion.is_some() {
+        Err(format!("{problem}, so it is not looked up {risk}"))
+    } else {
+        Ok(Some(format!("note: {problem}, so it is looked up {risk}")))
+    }
 }
 
 /// Returns the notices that the leader sends to a client whose request mentions unlisted cloud
-/// buckets. Nothing is rejected, because not every URI in a request is used. `may_read` returns
-/// whether the caller may read a URI.
+/// buckets. `written_uris` are those that the request writes to. `may_read` returns whether the
+/// caller may read a URI.
+///
+/// # Errors
+/// Returns the reason for rejecting the request. An offline cluster only warns, because not every
+/// URI in a request is used, and its hosts reject those that are.
 pub fn notices_for_request(
     config: &StoreSection,
     json: &[u8],
+    written_uris: &[String],
     may_read: &dyn Fn(&str) -> bool,
-) -> Vec<String> {
+) -> Result<Vec<String>, String> {
     let mut buckets = BTreeSet::new();
     find_buckets(&serde_json::from_slice(json).unwrap_or_default(), &mut buckets);
     // Keep only buckets that would be requested from a public cloud, rather than a custom endpoint.
@@ -85,11 +96,16 @@ pub fn notices_for_request(
         }
     });
 
-    let external_buckets = buckets.iter().filter(|uri| !store_buckets(config).contains(*uri));
-    let results = external_buckets.map(|uri| bucket_notice(config, uri, may_read));
-    results
-        .filter_map(|result| result.unwrap_or_else(|error| Some(format!("warning: {error}"))))
-        .collect()
+    let mut notices = Vec::new();
+    for uri in buckets.iter().filter(|uri| !store_buckets(config).contains(*uri)) {
+        let is_written = written_uris.iter().any(|it| bucket_of(it).as_ref() == Some(uri));
+        match bucket_notice(config, uri, is_written, may_read) {
+            Ok(notice) => notices.extend(notice),
+            Err(reason) if offline::is_offline() => notices.push(format!("warning: {reason}")),
+            Err(reason) => return Err(reason),
+        }
+    }
+    Ok(notices)
 }
 
 /// Prints a notice, unless this process already has.
@@ -176,6 +192,18 @@ mod tests {
         ] {
             assert_eq!(closest_bucket(uri, &known_buckets).map(String::as_str), expected, "{uri}");
         }
+    }
+
+    #[test]
+    fn typos_and_writes_are_rejected_unless_the_bucket_is_listed() {
+        let cloud_buckets = vec!["s3://training-data".into()];
+        let config = StoreSection { cloud_buckets, ..StoreSection::default() };
+        let check = |uri: &str, is_written| bucket_notice(&config, uri, is_written, &|_| true);
+
+        assert_eq!(check("s3://training-data", true), Ok(None));
+        assert!(check("s3://trainig-data", false).is_err());
+        assert!(check("s3://elsewhere", true).is_err());
+        assert_eq!(check("s3://elsewhere", false).is_err(), offline::is_offline());
     }
 
     #[test]

@@ -79,12 +79,14 @@ def check_bucket_notices() -> None:
         local_bucket.mkdir(parents=True)
         (local_bucket / "a").write_text("1")
 
-        def submit(bucket: str, client: Any = cluster) -> str:
+        def submit(bucket: str, client: Any = cluster, succeeds: bool = True) -> str:
             args = ("run", "--detach", f"--name={bucket}", f"--data=a=s3://{bucket}/a", "true")
-            return str(client.ask(*args))
+            return str(client.ask(*args, succeeds=succeeds))
 
         assert_contains(
-            submit("trainig-data"), "warning: no setting", "did you mean `s3://training-data`?"
+            submit("trainig-data", succeeds=False),
+            "is not looked up",
+            "did you mean `s3://training-data`?",
         )
         assert_contains(submit("elsewhere"), "note: no setting lists the bucket `s3://elsewhere`")
         for known_bucket in ("training-data", "listed"):
@@ -110,7 +112,8 @@ def check_bucket_notices() -> None:
         laptop = bench["OfflineCluster"](binary, folder / "laptop", "")
         laptop.env |= {"COHORT_KEY": key[0], "COHORT_DIR": "login"}
         laptop.ask("login", client_config["coordinators"][0], f"--ca={client_config['tls']['ca']}")
-        assert_contains(submit("training-dta", laptop), "did you mean `s3://training-data`?")
+        output = submit("training-dta", laptop, succeeds=False)
+        assert_contains(output, "did you mean `s3://training-data`?")
         output = submit("salarie", laptop)
         assert "note: no setting" in output and "salaries" not in output, output
 

@@ -17,8 +17,9 @@ pub struct StoreSection {
     /// How long a rank retries a checkpoint write while the store is full, before the rank fails.
     /// If the store does not respond at all, the rank waits indefinitely, unless this is "0s".
     pub patience: TimeSpan,
-    /// Other cloud buckets that you use, such as ["s3://datasets"]. CLI commands print a notice
-    /// before they use an unlisted bucket. With cluster.offline, they reject an unlisted bucket.
+    /// Other cloud buckets that you use, such as ["s3://datasets"]. Work cannot write to any
+    /// other bucket. Reading one prints a notice, and is rejected if its name resembles a known one
+    /// or cluster.offline is set.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub cloud_buckets: Vec<String>,
     /// Access to S3, also for training data.

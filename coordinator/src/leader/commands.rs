@@ -13,6 +13,7 @@ use api::protocol::command::{Command, MAX_COMMAND_BYTES};
 use api::protocol::query::{Condition, Operator, Query, QueryPage, QueryProjection};
 use api::records::{KIND_JOB, KIND_WORKLOAD, Workload};
 use api::spec::WorkloadSpec;
+use api::spec::address::{SpecAddress, collect_addresses};
 use api::spec::command::KIND_COMMAND;
 use api::tracking::KIND_ANY_RUN;
 use api::{Generation, JobSpec, pb};
@@ -333,8 +334,10 @@ impl CommandExecutor {
                 store::unlisted_buckets::notices_for_request(
                     &self.store,
                     &request.command_json,
+                    &written_uris(&command),
                     &may_read,
                 )
+                .map_err(Status::invalid_argument)?
             }
             _ => Vec::new(),
         };
@@ -526,6 +529,29 @@ fn find_profiled_job(
     permissions.authorize_command(records, command).map_err(rejection_status)?;
     let Command::Profile { job, .. } = command else { unreachable!("only called for a profile") };
     find_job(records, job)
+}
+
+/// Returns the URIs that a command's work writes to, including the work that it creates later.
+fn written_uris(command: &Command) -> Vec<String> {
+    let mut addresses = match command {
+        Command::Submit { spec, .. } => collect_addresses(spec).unwrap_or_default(),
+        Command::Apply(apply) => vec![SpecAddress::Record(apply.clone())],
+        _ => Vec::new(),
+    };
+
+    let mut uris = Vec::new();
+    while let Some(address) = addresses.pop() {
+        match address {
+            SpecAddress::Written(uri) => uris.push(uri),
+            SpecAddress::Record(apply) => {
+                let kind = coordinator_core::kinds::by_name(&apply.kind);
+                let nested = kind.and_then(|kind| kind.addresses(&apply.spec).ok());
+                addresses.extend(nested.unwrap_or_default());
+            }
+            _ => {}
+        }
+    }
+    uris
 }
 
 fn json_reply(json: Result<Vec<u8>, Status>) -> Result<pb::ExecuteReply, Status> {
