@@ -34,6 +34,19 @@ def format_count(number: int, noun: str) -> str:
     return f"{number:,} {noun}{'' if number == 1 else 's'}"
 
 
+def decode_text(content: bytes, name: str) -> str:
+    """Decodes a file in UTF-8, or in UTF-16 if it has that byte order mark."""
+    is_utf16 = content[:2] in (b"\xff\xfe", b"\xfe\xff")
+    try:
+        return content.decode("utf-16" if is_utf16 else "utf-8-sig")
+    except UnicodeDecodeError as error:
+        line = error.object.count(b"\n", 0, error.start) + 1
+        raise InputError(
+            f"line {line:,} of {format_value(name)} is not {error.encoding.upper()}: "
+            "save the file as UTF-8"
+        ) from None
+
+
 def list_data_files(source: Path) -> list[Path]:
     if not source.exists():
         raise InputError(

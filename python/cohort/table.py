@@ -281,8 +281,8 @@ def _is_utf8(path: Path) -> bool:
 
 @contextlib.contextmanager
 def open_as_utf8(path: Path, report_note: Callable[[str], None]) -> Iterator[BinaryIO]:
-    """Opens a text file as UTF-8, converting it if the reader detects another encoding. Corrupt bytes are left as
-    they are.
+    """Opens a text file as UTF-8, converting it if a byte order mark names another encoding. Invalid bytes are left
+    for the caller to report.
     """
     with contextlib.ExitStack() as stack:
         if not _is_utf8(path):

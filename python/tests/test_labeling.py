@@ -40,9 +40,9 @@ def output_labels(job):
     }
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "cp1252"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
 @pytest.mark.parametrize("end", ["\n", "\r\n", "\r"])
-def test_text_items_are_read_in_any_encoding_and_line_ending(tmp_path, encoding, end):
+def test_text_items_are_read_in_any_unicode_encoding_and_line_ending(tmp_path, encoding, end):
     texts = ["Grüße", "007", '<b> "x" $y']
     manifest = [json.dumps({"source": text}, ensure_ascii=False) for text in texts]
     for name, lines in ("a.txt", texts), ("a.manifest", manifest):

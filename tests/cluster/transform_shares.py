@@ -61,7 +61,10 @@ def awkward_files():
     cell = b'1,"' + b"2,not a row\n" * 10_000 + b'"\n'
     compare_with_one_instance({"cell.csv": HEADER + rows + cell + rows})
 
-    compare_with_one_instance({"latin.jsonl": lines + b'"K\xf6ln"\n' + lines + b'"Z\xfcrich"'})
+    latin = lines + b'"K\xf6ln"\n' + lines + b'"Z\xfcrich"'
+    compare_with_one_instance(
+        {"latin.jsonl": latin}, "--content-type=application/jsonlines;charset=latin1"
+    )
     compare_with_one_instance({"gzip.jsonl": gzip.compress(lines * 2, 1)})
     compare_with_one_instance({"group.parquet": generate_parquet(2 * MIB, 1)}, "--join")
 

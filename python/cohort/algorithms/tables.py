@@ -246,6 +246,12 @@ class TableReader:
             self.options[it] for it in TABLE_OPTIONS[:3]
         )
         self.uses_names = True
+        # The encoding that each channel's content type declares.
+        self.encodings = {
+            name: charset[1]
+            for name, channel in getattr(job, "channels", {}).items()
+            if (charset := re.search(r'(?i)charset\s*=\s*"?([^\s";]+)', channel.content_type))
+        }
         # Differences from how an older release (a4043d3) read the data. Checkpoints from that release can be
         # resumed only if this list is empty.
         self.changes: list[str] = []
@@ -264,11 +270,13 @@ class TableReader:
 
     def parse(self, channel: str, files: Sequence[Path], root: Path) -> tuple[Frame, Preparation]:
         files = [path for path in files if is_data_file(path)]
-        options = {} if self.is_positional else {"root": root}
+        options: dict[str, Any] = {} if self.is_positional else {"root": root}
         if not options and any("=" in str(path.parent.relative_to(root)) for path in files):
             self.log(
                 f"channel {channel}: the names of folders are not used as columns unless `label` is set"
             )
+        if channel in self.encodings:
+            options["encoding"] = self.encodings[channel]
 
         with exit_on_channel_error(channel):
             if preparation := self.preparation:

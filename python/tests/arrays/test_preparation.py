@@ -35,13 +35,16 @@ def train(tmp_path):
     API.
     """
 
-    def train(content, is_requested=False, target=tables.AUTO, name="train.csv", **options):
+    def train(
+        content, is_requested=False, target=tables.AUTO, name="train.csv", charset="", **options
+    ):
         path = tmp_path / name
         log = []
         path.parent.mkdir(exist_ok=True)
         path.write_bytes(content if isinstance(content, bytes) else content.encode())
 
-        mock_job = SimpleNamespace(log=log.append, is_requested=is_requested)
+        channels = {"train": SimpleNamespace(content_type=f"text/csv; charset={charset}")}
+        mock_job = SimpleNamespace(log=log.append, is_requested=is_requested, channels=channels)
         reader = tables.TableReader(options, target, lambda it: [it], mock_job)
         rows = reader.read("train", [path], tmp_path)
         reader.preparation.save(tmp_path)
@@ -62,7 +65,7 @@ def test_a_spreadsheet_export_and_its_requests_parse_to_the_same_values(train):
         "Flats\n\nArea;Town;Rent\n" + "980;Тверь;7,5\n1.250;Москва;12,5\n" * 10 + "Total;;200,0\n"
     )
     text = text.replace("Total;;200,0", "22.300;Total;200,0")
-    model, rows, log = train(text.encode("cp1251"), label="rent")
+    model, rows, log = train(text.encode("cp1251"), charset="cp1251", label="rent")
 
     assert rows.features[:2].tolist() == [[980, 1], [1250, 0]]
     assert rows.labels.tolist() == [7.5, 12.5] * 10

@@ -424,8 +424,8 @@ def test_a_table_of_only_strings_needs_a_sign_of_its_header(flows):
 def test_a_request_can_name_its_encoding(flows):
     flows.run("t,y\ngroß,a\n", target="y")
     assert flows.ask("groß €", 'text/csv; charset="ISO-8859-1"', encoding="cp1252") == "groß €\n"
-    assert flows.ask("groß", encoding="cp1252") == "groß\n"
-    assert "not UTF-8" in tables.take_headers()["notes"]
+    with pytest.raises(RequestError, match="line 1 is not UTF-8"):
+        flows.ask("groß", encoding="cp1252")
     with pytest.raises(RequestError, match="`x`"):
         flows.ask("groß", "text/csv;charset=x", encoding="cp1252")
 

@@ -20,7 +20,7 @@ FILE_VARIANTS = {
     "clean": CLEAN_CSV.encode(),
     "gzip": gzip.compress(CLEAN_CSV.encode()),
     "german excel": ("Prices;;;;\r\nSaved:;today;;;\r\n;;;;\r\n" + GERMAN_CSV + ";;;;\r\n").encode(
-        "cp1252"
+        "utf-8-sig"
     ),
     "lines of spaces": (CLEAN_CSV.replace("\n", "\n  \n") + " ").encode("utf-16"),
     "a row of sums": (CLEAN_CSV + "Total,,1234.5,,\n").encode(),

@@ -145,7 +145,6 @@ PLAIN_CSV = "n,x,city\n1,0.5,Köln\n2,,Bonn\n3,2.5,Köln\n"
         "\ufeff" + PLAIN_CSV.replace("\n", "\r\n"),
         "Sales\n\n" + PLAIN_CSV.replace(",", ";").replace(".", ",") + ";;\n",
         PLAIN_CSV.replace(",,", ",NA,").replace(",", "\t").encode("utf-16"),
-        PLAIN_CSV.encode("cp1252"),
         PLAIN_CSV.replace(",", "\t").replace(".", ","),
         PLAIN_CSV.replace("0.5", "$0.50").replace("2.5", "$2.50"),
         ",n,x,city\n0,1,0.5,Köln\n1,2,,Bonn\n2,3,2.5,Köln\n",
@@ -401,8 +400,7 @@ def test_a_model_change_since_the_baseline_is_a_warning(
     assert ("The endpoint has" in (result.folder / "report.html").read_text()) == bool(expected)
 
 
-@pytest.mark.parametrize("encoding", ["utf-16", "cp1251"])
-def test_a_capture_in_another_encoding_is_converted_with_a_note(work, encoding):
+def test_a_capture_in_utf16_is_converted_with_a_note(work):
     towns = ["Москва", "Тверь"] * 20
     baseline = work.run(analyzer, work.csv({"town": towns, "size": range(40)}))
     requests = (work.request(f"{town},{index}") for index, town in enumerate(towns))
@@ -410,7 +408,7 @@ def test_a_capture_in_another_encoding_is_converted_with_a_note(work, encoding):
     capture_format = {"sagemakerCaptureJson": {}}
 
     result = work.run(
-        analyzer, work.file(text.encode(encoding)), baseline, dataset_format=capture_format
+        analyzer, work.file(text.encode("utf-16")), baseline, dataset_format=capture_format
     )
     assert result["summary"]["rows"] == 40 and not result.violations()
     assert any("is not UTF-8" in it for it in result["summary"]["notes"])

@@ -11,7 +11,7 @@ use table_reader::{TableSource, TextState, Utf8Reader};
 
 use super::ids::InferenceIds;
 use super::records::RecordReader;
-use crate::content::media_type;
+use crate::content::{charset, media_type};
 
 const BOM: &str = "\u{feff}";
 const BUFFER_BYTES: usize = 1 << 16;
@@ -132,10 +132,19 @@ impl FileFormat {
             ));
         }
 
+        let content_type = match syntax {
+            _ if batch.is_verbatim => declared_type.map(str::to_owned),
+            RecordSyntax::Binary => Some(content_type.to_owned()),
+            // Drop `charset`, because the model gets the text in UTF-8.
+            _ => {
+                let is_kept = |part: &&str| !part.trim().to_lowercase().starts_with("charset");
+                Some(content_type.split(';').filter(is_kept).collect::<Vec<_>>().join(";"))
+            }
+        };
+
         Ok(Self {
             name: name.to_owned(),
-            content_type: if batch.is_verbatim { declared_type } else { Some(content_type) }
-                .map(str::to_owned),
+            content_type,
             syntax,
             split,
             max_records: if sends_records_singly || split == SplitType::None {
@@ -226,8 +235,6 @@ pub(super) struct InputReader {
     /// Whether records are validated as text, and stripped of byte order marks and carriage
     /// returns.
     is_text: bool,
-    /// Whether the text was transcoded to UTF-8.
-    is_converted: bool,
     /// Whether a blank line is a record.
     keeps_blank_lines: bool,
 }
@@ -265,11 +272,10 @@ impl InputReader {
             && (!is_verbatim
                 || batch.has_filters()
                 || batch.adds_ids && format.split == SplitType::Line);
-        let mut is_converted = false;
         let bytes = if is_text && !is_verbatim {
-            let mut text = Utf8Reader::new(bytes);
+            let label = batch.content_type.as_deref().and_then(charset);
+            let mut text = Utf8Reader::with_label(label, bytes).map_err(io::Error::other)?;
             text.fill_buf()?;
-            is_converted = text.converted_from().is_some();
             InputBytes::Decoded(text)
         } else {
             InputBytes::Raw(BufReader::with_capacity(BUFFER_BYTES, bytes))
@@ -288,7 +294,6 @@ impl InputReader {
             records,
             is_compressed,
             is_text,
-            is_converted,
             keeps_blank_lines: !is_verbatim && format.is_plain_text_lines(),
         })
     }
@@ -315,9 +320,11 @@ impl InputReader {
         InputPosition { offset, read_count, text_state }: InputPosition,
         open_at: impl FnOnce(u64) -> Box<dyn Read + Send>,
     ) -> io::Result<()> {
-        let bytes = match text_state {
-            Some(state) => InputBytes::Decoded(Utf8Reader::resume(state, offset, open_at)?),
-            None => InputBytes::Raw(BufReader::with_capacity(BUFFER_BYTES, open_at(offset))),
+        let bytes = match (text_state, &self.records.reader.bytes) {
+            (Some(state), InputBytes::Decoded(text)) => {
+                InputBytes::Decoded(text.resume(state, offset, open_at)?)
+            }
+            _ => InputBytes::Raw(BufReader::with_capacity(BUFFER_BYTES, open_at(offset))),
         };
         self.records.reader = CountingReader { bytes, offset };
         self.records.read_count = read_count;
@@ -356,9 +363,7 @@ impl InputReader {
             record.drain(..BOM.len());
         }
 
-        let decoded_cleanly = |text: &&str| !(self.is_converted && text.contains('\u{fffd}'));
-        let text =
-            str::from_utf8(record).ok().filter(decoded_cleanly).filter(|_| !record.contains(&0));
+        let text = str::from_utf8(record).ok().filter(|_| !record.contains(&0));
         let text =
             text.ok_or("it contains bytes that are not valid text: save the file as UTF-8")?;
         // DOS ends a file with Ctrl-Z.
@@ -379,9 +384,7 @@ mod tests {
         let files = [
             [BOM.as_bytes(), filler, umlauts].concat(),
             [filler, umlauts, filler].concat(),
-            // The mark starts a block of the decoder, which removes it.
             [filler, BOM.as_bytes(), filler].concat(),
-            [filler, b"K\xf6ln\n", filler, b"Z\xfcrich"].concat(),
         ];
 
         for (content, is_verbatim) in files.iter().flat_map(|it| [(it, false), (it, true)]) {
@@ -412,6 +415,31 @@ mod tests {
     }
 
     #[test]
+    fn the_content_type_names_the_encoding() {
+        let bytes: &[u8] = b"a\nK\xf6ln\n";
+        let source = TableSource::from_bytes("a.txt", bytes.into());
+        let open = |content_type: &str| {
+            let batch =
+                BatchConfig { content_type: Some(content_type.into()), ..BatchConfig::default() };
+            let format = FileFormat::detect("a.txt", &batch, 9, false).expect("known");
+            assert_eq!(format.content_type.as_deref(), Some("text/plain"));
+            let mut input = InputReader::open(&source, bytes, &format, &batch, 99).expect("open");
+            assert_eq!(input.next_record(&mut Vec::new()).expect("a record"), Some(1));
+            input
+        };
+
+        let mut record = Vec::new();
+        let (_, error) = open("text/plain").next_record(&mut record).expect_err("not UTF-8");
+        assert!(error.to_string().starts_with("line 2 is not UTF-8"), "{error}");
+
+        let position = open("text/plain; charset=cp1252").position();
+        let mut input = open("text/plain; charset=cp1252");
+        input.seek(position, |_| Box::new(bytes)).expect("seekable");
+        assert_eq!(input.next_record(&mut record).expect("a record"), Some(2));
+        assert_eq!(record, "Köln".as_bytes());
+    }
+
+    #[test]
     fn blank_lines_are_records_in_plain_text_but_not_in_json_lines() {
         let read = |name: &str, bytes: &'static [u8]| {
             let batch = BatchConfig::default();
@@ -426,7 +454,7 @@ mod tests {
             rendered
         };
 
-        assert_eq!(read("a.txt", b"K\xf6ln\r\n\r\nb\r\n\r\n\x1a"), "1:Köln 2: 3:b 4: ");
+        assert_eq!(read("a.txt", b"K\xc3\xb6ln\r\n\r\nb\r\n\r\n\x1a"), "1:Köln 2: 3:b 4: ");
         assert_eq!(read("a.jsonl", b"\xef\xbb\xbf1\n\n2"), "1:1 3:2 ");
     }
 }

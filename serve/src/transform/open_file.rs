@@ -94,16 +94,10 @@ impl OpenFile {
         let format = &mut self.format;
         format.header_row = table.header_row.clone();
         format.normalized_header = table.model_columns.clone().map(|(_, names)| names);
-        format.content_type = Some(match &format.normalized_header {
-            Some(Some(_)) => "text/csv; exact=1; header=present".into(),
-            Some(None) => "text/csv; exact=1; header=absent".into(),
-            // Drop the `charset` parameter, because the reader has converted the text to UTF-8.
-            None => {
-                let parts = format.content_type.iter().flat_map(|kind| kind.split(';'));
-                let parts = parts.filter(|part| !part.trim().to_lowercase().starts_with("charset"));
-                parts.collect::<Vec<_>>().join(";")
-            }
-        });
+        if let Some(names) = &format.normalized_header {
+            let header = if names.is_some() { "present" } else { "absent" };
+            format.content_type = Some(format!("text/csv; exact=1; header={header}"));
+        }
     }
 
     /// Adds notes about this file to the transform's report.

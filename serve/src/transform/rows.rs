@@ -354,7 +354,6 @@ mod tests {
             format!("Sizes\n\n{}", plain.replace(',', ";").replace('.', ",")).into_bytes(),
             format!("Sizes,\n,\n{plain}Total,3.5\n,\n").into_bytes(),
             format!("\u{feff}{plain}").encode_utf16().flat_map(u16::to_le_bytes).collect(),
-            encoding_rs::WINDOWS_1252.encode(plain).0.into_owned(),
             gzip.finish().expect("packed"),
             zstd::encode_all(plain.as_bytes(), 1).expect("packed"),
         ] {

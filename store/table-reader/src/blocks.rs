@@ -55,7 +55,7 @@ impl TablePart {
     }
 }
 
-fn count_lines(text: &[u8]) -> u64 {
+pub(crate) fn count_lines(text: &[u8]) -> u64 {
     // Summing in `u8` chunks lets the compiler vectorize.
     text.chunks(255)
         .map(|it| u64::from(it.iter().fold(0_u8, |count, byte| count + u8::from(*byte == b'\n'))))
@@ -168,9 +168,6 @@ impl BlockReader<'_> {
             let text = std::mem::replace(&mut self.buffer, buffer);
             let mut block = RowBlock { text, line: self.line, numbers: Vec::new() };
             self.line += count_lines(&block.text);
-            if matches!(part.extent, Extent::Text(_)) && str::from_utf8(&block.text).is_err() {
-                return Err("cannot be split, because it is not UTF-8: save it as UTF-8".into());
-            }
             if part.separator == b' ' {
                 let lines = String::from_utf8_lossy(&block.text);
                 block.text = String::from_iter(
@@ -179,12 +176,9 @@ impl BlockReader<'_> {
                 .into();
             }
 
-            let is_non_utf8_after_sample =
-                !part.is_transcoded && self.text.converted_from().is_some();
             let has_stray_quote = part.separator == b'\t' && self.has_line_breaks;
             if self.verifies_sample
                 && (has_stray_quote
-                    || is_non_utf8_after_sample
                     || (self.is_at_end
                         && !self.has_successor
                         && tail::may_end_with_footer(part, &block)))

@@ -17,7 +17,7 @@ fn is_positional_name(name: &str, index: usize) -> bool {
     name.is_empty()
         || name.starts_with("__index_level_")
         // An index column before it shifts the number by one.
-        || number.is_ok_and(|number| number == index || number + 1 == index)
+        || number.is_ok_and(|number| matches!(index.checked_sub(number), Some(0 | 1)))
 }
 
 /// Renames a file's columns to the model's. They are matched by name if both sides have names, and

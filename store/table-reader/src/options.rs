@@ -30,7 +30,7 @@ pub struct ReadOptions {
     /// The file format. Only JSON has an effect: input that does not look like JSON is then
     /// rejected.
     pub format: Option<TableFormat>,
-    /// An encoding label such as `cp1252`.
+    /// An encoding label such as `cp1252`. A byte order mark overrides it. The default is UTF-8.
     pub encoding: Option<String>,
     /// A single character, or `tab`.
     pub separator: Option<String>,

@@ -9,6 +9,7 @@ use encoding_rs::{Encoding, UTF_8};
 use serde::{Deserialize, Serialize};
 
 use crate::decoded::{NotTextError, TextState, Utf8Reader};
+use crate::encoding::find_encoding;
 use crate::extent::{BAD_BOUNDARY, Extent};
 use crate::head::{SAMPLE_LINE_RANGE, TableHead};
 use crate::layout::{Column, ColumnType};
@@ -16,7 +17,7 @@ use crate::options::ReadOptions;
 use crate::rule::NormalizationRule;
 use crate::source::{TableFormat, TableSource, read_error};
 use crate::split::{CellParser, DelimiterScanner};
-use crate::{excerpt, format_names, json, parquet, xlsx};
+use crate::{format_names, json, parquet, xlsx};
 
 pub(crate) const MAX_ROW_BYTES: usize = 64 << 20;
 /// (Maximum rows, maximum cells) to convert when sampling a Parquet file.
@@ -122,26 +123,6 @@ impl TablePart {
         quote: u8,
         notes: &mut Vec<String>,
     ) -> Result<Self, String> {
-        let resolve_encoding = |name: &String| {
-            let alias = name
-                .to_lowercase()
-                .replace('_', "-")
-                .replace("-sig", "")
-                .replace("latin-", "latin")
-                .replace("mac-roman", "mac")
-                .replace("macroman", "mac");
-            let encoding = [
-                name,
-                &alias,
-                &alias.replace("cp932", "sjis").replace("-le", "le").replace("-be", "be"),
-            ]
-            .into_iter()
-            .find_map(|it| Encoding::for_label(it.as_bytes()));
-            encoding.ok_or_else(|| {
-                format!("has the unknown encoding `{}`: save it as UTF-8", excerpt(name))
-            })
-        };
-
         let mut part = Self {
             name: source.name.clone(),
             format: TableFormat::Csv,
@@ -166,9 +147,9 @@ impl TablePart {
             is_fully_converted: true,
             encoding: options
                 .encoding
-                .as_ref()
+                .as_deref()
                 .filter(|it| !it.is_empty())
-                .map(resolve_encoding)
+                .map(find_encoding)
                 .transpose()?,
             data_start: (1, 0),
             content_offset: None,
@@ -513,7 +494,11 @@ fn trim_fast(text: &str) -> &str {
 
 pub(crate) fn read_error_message(error: std::io::Error) -> String {
     match error.get_ref().is_some_and(|cause| cause.is::<NotTextError>()) {
-        true => "is not text: expected CSV, JSON, Parquet or .xlsx".into(),
+        true => {
+            "is not text: expected CSV, JSON, Parquet or .xlsx; UTF-16 needs a byte order mark \
+             or a declared encoding"
+                .into()
+        }
         false => read_error(error),
     }
 }

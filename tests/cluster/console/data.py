@@ -102,7 +102,7 @@ def check_file_browser(page):
     press(page, "Upload a table", "link")
     home_uri = page.locator("#upload").get_attribute("data-folder")
     page.get_by_label("Subfolder").fill("a #?%2F <b>")
-    upload(page, (HOSTILE_FILE_NAME, TABLE.encode("cp1252")))
+    upload(page, (HOSTILE_FILE_NAME, TABLE.encode("utf-16")))
     expect(page.locator("h1")).to_have_text(HOSTILE_FILE_NAME)
     expect(page.locator("#rows th")).to_have_text(["daydate", "pricenumber", "towntext"])
     cells = ["2024-01-31", "1.5", "<script>alert(1)</script>", "2024-02-01", "missing", "Köln"]
@@ -112,7 +112,7 @@ def check_file_browser(page):
 
     with page.expect_download() as download:
         page.get_by_role("link", name="Download").click()
-    assert Path(download.value.path()).read_bytes() == TABLE.encode("cp1252")
+    assert Path(download.value.path()).read_bytes() == TABLE.encode("utf-16")
 
     press(page, "New flow", "link")
     uri = f"{home_uri}a #?%2F <b>/{HOSTILE_FILE_NAME}"
@@ -126,7 +126,7 @@ def check_file_browser(page):
     check(page, "folder")
     page.get_by_role("button", name="Keep the old file").click()
     expect(page.locator("#files tbody th")).to_have_text([HOSTILE_FILE_NAME, "rows.csv.gz"])
-    assert get(page, "/data/download", uri).body() == TABLE.encode("cp1252")
+    assert get(page, "/data/download", uri).body() == TABLE.encode("utf-16")
 
     with Path(WORK_DIR, "large.csv").open("wb") as large_file:
         large_file.truncate((10 << 30) + 1)

@@ -202,8 +202,9 @@ def forms():
         # Encodings and compression.
         "a byte order mark": TableVariant(clean.encode("utf-8-sig")),
         "UTF-16": TableVariant(to_csv(separator="\t").encode("utf-16")),
-        "cp1252": TableVariant(clean.encode("cp1252")),
-        "Mac Roman": TableVariant(to_csv(end="\r").encode("mac_roman")),
+        "undeclared cp1252": TableVariant(
+            clean.encode("cp1252"), expected_message="not UTF-8", is_rejected=True
+        ),
         "gzip": TableVariant(gzip.compress(clean.encode()), "csv.gz"),
         "zstd": TableVariant(pyarrow.compress(clean.encode(), "zstd", asbytes=True), "csv.zst"),
         # Other formats.

@@ -24,7 +24,7 @@ Path("ask.csv").write_text("city,size\nKöln,0.9\nParis,0.9\nKöln,0.1\n")
 Path("job.toml").write_text("""
 name = "buys"
 algorithm = "xgboost"
-channels = { train = { uri = "saved.csv" }, validation = { uri = "rows.csv" }, test = { uri = "flipped.csv" } }
+channels = { train = { uri = "saved.csv", content_type = "text/csv; charset=cp1252" }, validation = { uri = "rows.csv" }, test = { uri = "flipped.csv" } }
 hyperparameters = { label = "buys", num_round = 8, eval_metric = "logloss,error", sketch_eps = 0.1 }
 """)
 

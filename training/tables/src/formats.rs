@@ -178,7 +178,7 @@ fn detect_vector_format(
         _ => {}
     }
 
-    let mut text = Utf8Reader::new(bytes);
+    let mut text = Utf8Reader::with_label(plan.reader_options.encoding.as_deref(), bytes)?;
     // Leave undecodable input for `table_reader` to diagnose.
     let Ok(prefix) = text.fill_buf() else { return Ok(None) };
     Ok(
@@ -200,11 +200,13 @@ fn read_vectors(
     collector: &mut RowCollector,
 ) -> Result<(), String> {
     let bytes = || source.open().map(|opened| opened.0).map_err(read_error);
+    let encoding = plan.reader_options.encoding.clone();
+    let text = || Utf8Reader::with_label(encoding.as_deref(), bytes()?);
     match format {
         Format::Parquet => parquet::read(source, plan, collector),
         Format::RecordIo => recordio::read(bytes()?, plan, collector),
-        Format::Libsvm => libsvm::read(Utf8Reader::new(bytes()?), plan, collector),
-        _ => json::read(Utf8Reader::new(bytes()?), plan, collector),
+        Format::Libsvm => libsvm::read(text()?, plan, collector),
+        _ => json::read(text()?, plan, collector),
     }
 }
 

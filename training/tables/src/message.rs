@@ -6,7 +6,6 @@ use std::io::Read;
 use std::sync::OnceLock;
 
 use data::excerpt;
-use encoding_rs::{Encoding, UTF_8};
 use table_reader::Utf8Reader;
 
 use crate::formats::{Format, base_media_type, content_type_parameter, request_content_types};
@@ -54,26 +53,19 @@ impl<'a> InferenceRequest<'a> {
         }
     }
 
-    /// Returns the body as UTF-8. `charset` takes precedence over detection, which is unreliable on
-    /// short input.
+    /// Returns the body as UTF-8. Its encoding is that of its byte order mark, else `charset`, else
+    /// UTF-8.
     pub fn text(&self) -> Result<Cow<'_, [u8]>, InferenceError> {
-        if str::from_utf8(self.body).is_ok() && !self.body.contains(&0) {
+        let charset = content_type_parameter(self.content_type, "charset");
+        let expects_utf8 = charset.is_none_or(|it| it.eq_ignore_ascii_case("utf-8"));
+        if expects_utf8 && str::from_utf8(self.body).is_ok() && !self.body.contains(&0) {
             return Ok(self.body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(self.body).into());
         }
 
-        let charset = content_type_parameter(self.content_type, "charset").map(str::as_bytes);
-        if let Some(encoding) = charset.and_then(Encoding::for_label).filter(|it| *it != UTF_8) {
-            return match encoding.decode(self.body) {
-                // The flag says whether decoding met invalid bytes.
-                (text, _, false) => Ok(text.into_owned().into_bytes().into()),
-                _ => {
-                    Err(format!("the request is not {}: correct `charset`", encoding.name()).into())
-                }
-            };
-        }
-
+        let reader = Utf8Reader::with_label(charset, Box::new(self.body));
+        let mut reader = reader.map_err(|error| format!("the request {error}"))?;
         let mut text = Vec::new();
-        let result = Utf8Reader::new(Box::new(self.body)).read_to_end(&mut text);
+        let result = reader.read_to_end(&mut text);
         result.map_err(|error| format!("the request cannot be read: {error}"))?;
         Ok(text.into())
     }

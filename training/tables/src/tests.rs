@@ -335,10 +335,11 @@ fn requests_are_preprocessed_like_training_data() {
         );
     }
 
+    assert_error_contains(parse_request(&people, "text/csv", b"20,K\xf6ln,"), "not UTF-8");
     let utf16: Vec<u8> = "20,Köln,".encode_utf16().flat_map(u16::to_le_bytes).collect();
     for (content_type, body) in [
-        ("text/csv", &b"20,K\xf6ln,"[..]),
-        ("text/csv", &utf16),
+        ("text/csv; charset=latin1", &b"20,K\xf6ln,"[..]),
+        ("text/csv; charset=utf-16le", &utf16),
         ("text/csv; charset=macintosh", b"20,K\x9aln,"),
     ] {
         assert_eq!(

@@ -1,4 +1,4 @@
-//! Previews text, JSON and CSV files, detecting their encoding, line endings and delimiter.
+//! Previews text, JSON and CSV files, detecting their line endings and delimiter.
 
 use api::display;
 use maud::{Html, html};
@@ -36,17 +36,8 @@ fn decode_text(bytes: &[u8], is_complete: bool) -> Option<(String, Option<String
             .then(|| (text.trim_start_matches('\u{feff}').to_owned(), Some(note)))
     };
 
-    // Try UTF-8 first if there is a NUL byte, because encoding detection could mistake UTF-8 with a
-    // stray NUL for UTF-16.
-    if let Some(decoded_text) = bytes.contains(&0).then(decode_lossy).flatten() {
-        return Some(decoded_text);
-    }
-
-    // A truncated file may end inside a character. First try cutting after the last byte below
-    // `b'0'`, which ends a character in every encoding but UTF-16. Then try dropping up to 3 bytes.
-    let safe_trim = bytes.iter().rev().take(200).position(|byte| *byte < b'0');
-    let trim_lengths =
-        if is_complete { vec![0] } else { safe_trim.into_iter().chain(0..4).collect() };
+    // A truncated file may end inside a character, so try dropping up to 3 bytes.
+    let mut trim_lengths = 0..if is_complete { 1 } else { 4 };
     let try_decode = |trim: usize| match decode(bytes[..bytes.len().saturating_sub(trim)].to_vec())
     {
         DecodedContent::Text(text, encoding) => {
@@ -55,7 +46,7 @@ fn decode_text(bytes: &[u8], is_complete: bool) -> Option<(String, Option<String
         }
         _ => None,
     };
-    trim_lengths.into_iter().find_map(try_decode).or_else(decode_lossy)
+    trim_lengths.find_map(try_decode).or_else(decode_lossy)
 }
 
 fn render_content(extension: &str, text: &str, is_complete: bool) -> Html {
@@ -206,15 +197,13 @@ mod tests {
     }
 
     #[test]
-    fn encodings_are_detected_at_any_truncation_point() {
+    fn unicode_is_decoded_at_any_truncation_point() {
         let text = "Grüße aus Köln für Müller\n".repeat(4);
         let text_with_emoji = format!("{text}😀");
         let utf16 = |text: &str| Vec::from_iter(text.encode_utf16().flat_map(u16::to_le_bytes));
 
         for (bytes, expected, encoding) in [
-            (text.chars().map(|it| it as u8).collect(), &text, Some("windows-1252")),
             (utf16(&format!("\u{feff}{text_with_emoji}")), &text_with_emoji, Some("UTF-16LE")),
-            (utf16(&text_with_emoji), &text_with_emoji, Some("UTF-16LE")),
             (format!("\u{feff}{text_with_emoji}").into_bytes(), &text_with_emoji, None),
         ] {
             let note = encoding.map(|name| format!("The file is read as {name}."));

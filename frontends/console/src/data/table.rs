@@ -111,7 +111,9 @@ fn prepare_source(
     }
     if is_truncated {
         let end = decompressed.iter().rposition(|byte| *byte == b'\n');
-        decompressed.truncate(end.map_or(decompressed.len(), |index| index + 1));
+        // In UTF-16LE, a line feed has a second byte.
+        let unit_bytes = if decompressed.starts_with(b"\xff\xfe") { 2 } else { 1 };
+        decompressed.truncate(end.map_or(decompressed.len(), |index| index + unit_bytes));
     }
     Ok((TableSource::from_bytes(name, decompressed), is_truncated))
 }

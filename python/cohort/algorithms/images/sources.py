@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, BinaryIO
 
-from ...files import InputError
+from ...files import InputError, decode_text
 from ...gathered import ManifestChannel
 from ..job import Channel
 
@@ -261,9 +261,7 @@ def content_type_parameter(content_type: str, name: str) -> str:
 
 
 def read_text(path: Path) -> str:
-    content = path.read_bytes()
-    is_utf16 = content[:2] in (b"\xff\xfe", b"\xfe\xff")
-    return content.decode("utf-16" if is_utf16 else "utf-8-sig", "replace")
+    return decode_text(path.read_bytes(), path.name)
 
 
 def read_lines(paths: Iterable[Path]) -> Iterator[tuple[str, str]]:

@@ -92,8 +92,15 @@ def load_pretrained_embeddings(job: Job, name: str, weight: torch.Tensor) -> Non
         weight.shape,
         set(),
     )
-    with paths[-1].open(encoding="utf-8-sig", errors="replace") as file:
-        for line_number, line in enumerate(file, 1):
+    with paths[-1].open("rb") as file:
+        for line_number, content in enumerate(file, 1):
+            try:
+                line = content.decode("utf-8-sig")
+            except UnicodeDecodeError:
+                raise InputError(
+                    f"line {line_number:,} of {paths[-1].name} is not UTF-8: save the file as UTF-8"
+                ) from None
+
             # Split from the right, because some GloVe tokens contain spaces.
             word, *cells = line.rstrip().rsplit(" ", embedding_dim)
             # Skip words outside the vocabulary, and a word2vec-style header line.

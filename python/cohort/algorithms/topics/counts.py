@@ -14,7 +14,7 @@ import numpy
 from scipy import sparse
 
 from ... import table
-from ...files import InputError, format_list, open_decompressed
+from ...files import InputError, decode_text, format_list, open_decompressed
 from ...serving import formats
 from ...serving.defaults import DefaultHandlers
 from ...serving.formats import CSV, JSON, JSON_LINES, EncodedResponse, RequestError
@@ -201,7 +201,7 @@ class Corpus:
         words: list[str] = []
         for path in channel.files():
             with table.open_as_utf8(path, self.job.log) as file:
-                words += re.split(r"\r\n?|\n", file.read().decode("utf-8-sig", "replace").rstrip())
+                words += re.split(r"\r\n?|\n", decode_text(file.read(), path.name).rstrip())
         if len(words) != self.width:
             raise InputError(
                 f"found {len(words):,} lines, expected {self.width:,}: one for each word"

@@ -78,7 +78,10 @@ fn the_last_rows_decide_for_all_partitions() {
 
 #[test]
 fn a_file_that_cannot_be_cut_is_one_task() {
-    let sources = [source("a.csv", &table_with(b"6000,31/12/2024,1,caf\xe9\n"))];
+    let text = String::from_utf8(table_with("6000,31/12/2024,1,café\n".as_bytes())).expect("UTF-8");
+    let utf16: Vec<u8> =
+        format!("\u{feff}{text}").encode_utf16().flat_map(u16::to_le_bytes).collect();
+    let sources = [source("a.csv", &utf16)];
     let (actual, task_count) = read_split(&sources, 4);
 
     assert_eq!(actual, read_whole(&sources));

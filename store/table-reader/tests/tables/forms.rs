@@ -67,13 +67,6 @@ fn every_variant_normalizes_to_the_same_table_with_notes() {
         format!("{:?}:{{{}}}", COLUMN_NAMES[index], Vec::from_iter((0..40).map(cell)).join(","))
     };
 
-    let encoded = |label: &str| {
-        encoding_rs::Encoding::for_label(label.as_bytes())
-            .expect("known")
-            .encode(&canonical)
-            .0
-            .into_owned()
-    };
     let mut gzip = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
     gzip.write_all(canonical.as_bytes()).expect("packed");
 
@@ -150,8 +143,6 @@ fn every_variant_normalizes_to_the_same_table_with_notes() {
         (format!("{{{}}}", Vec::from_iter((0..5).map(column)).join(",")), ""),
     ];
     let binary_cases = [
-        (encoded("cp1252"), "converted from"),
-        (encoded("macintosh"), "macintosh"),
         (
             format!("\u{feff}{canonical}").encode_utf16().flat_map(u16::to_le_bytes).collect(),
             "UTF-16",
@@ -185,6 +176,17 @@ fn every_variant_normalizes_to_the_same_table_with_notes() {
             );
             assert!(result.notes.contains(note), "no `{note}` in `{}` for {context}", result.notes);
         }
+    }
+}
+
+#[test]
+fn an_older_encoding_must_be_declared() {
+    let bytes = b"size,label\n1,other\n2,\xa35\n";
+    let error = read_with(bytes, json!({})).expect_err("not UTF-8");
+    assert!(error.contains("line 3 is not UTF-8") && error.contains("`encoding`"), "{error}");
+
+    for (encoding, expected) in [("cp1252", "1,other\n2,£5\n"), ("cp1250", "1,other\n2,Ł5\n")] {
+        assert_eq!(read_with(bytes, json!({"encoding": encoding})).expect("rows").rows, expected);
     }
 }
 

@@ -135,7 +135,7 @@ fn random_table(rng: &mut TestRng) -> (Vec<u8>, String) {
 
     let bytes = match rng.next_below(4) {
         0 => format!("\u{feff}{text}").encode_utf16().flat_map(u16::to_be_bytes).collect(),
-        1 => encoding_rs::WINDOWS_1252.encode(&text).0.into_owned(),
+        1 => format!("\u{feff}{text}").encode_utf16().flat_map(u16::to_le_bytes).collect(),
         _ => (rng.choose(&["", "\u{feff}"]).to_owned() + &text).into(),
     };
     (bytes, canonical)

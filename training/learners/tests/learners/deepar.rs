@@ -93,7 +93,7 @@ fn learns_seasonality_and_features_and_predicts_deterministically() {
     let mut request_with_id = request.clone();
     request_with_id["instances"][0]["item_id"] = "shop 20".into();
     let body: Vec<u8> =
-        request_with_id.to_string().encode_utf16().flat_map(u16::to_le_bytes).collect();
+        format!("\u{feff}{request_with_id}").encode_utf16().flat_map(u16::to_le_bytes).collect();
     let utf16_response = model.handle_request(&InferenceRequest::new("", "", &body)).unwrap();
     assert_eq!(serde_json::from_slice::<Value>(&utf16_response.body).unwrap(), response);
 

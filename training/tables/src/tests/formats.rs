@@ -254,10 +254,9 @@ fn spreadsheet_export_quirks_do_not_change_rows() {
         join_values(clean_csv.lines().map(quoted), "\n").replace("Bern", "Bern\n"),
     ];
     let utf16 = format!("\u{feff}{clean_csv}").encode_utf16().flat_map(u16::to_le_bytes).collect();
-    let latin = clean_csv.chars().map(|letter| letter as u8).collect();
 
     let expected = open_table(&clean_csv, CLASSES).expect("a table");
-    for file in variants.into_iter().map(String::into_bytes).chain([utf16, latin]) {
+    for file in variants.into_iter().map(String::into_bytes).chain([utf16]) {
         let preview = String::from_utf8_lossy(&file[..80]).into_owned();
         let table = open_table(&file, CLASSES).unwrap_or_else(|error| panic!("{preview}: {error}"));
         assert_eq!(table.digest(), expected.digest(), "{preview}\n{}", table.report());
