@@ -22,7 +22,7 @@ from ... import boosting
 from ...files import InputError
 from ...serving import boosters
 from ..job import Job
-from ..partitioned.reader import IDENTITY_PREFIX, should_partition, warn_about_missing_files
+from ..partitioned.reader import IDENTITY_PREFIX, check_numbered_files, should_partition
 from ..peers import Peers
 from . import libsvm
 from .data import Data, format_of, to_matrix, written_of
@@ -313,7 +313,7 @@ def train():
     # Validation comes last, because it is what stops the training.
     names = sorted(channels.keys() - {"model", "code"}, key=lambda name: (name == "validation", name != "train", name))
     is_partitioned = should_partition(JOB, given.get("data_loading"), gather, has_whole_table_checkpoint)
-    warn_about_missing_files(JOB, gather if is_partitioned else None)
+    check_numbered_files(JOB, gather if is_partitioned else None)
     tables = (PartitionedData if is_partitioned else Data)(JOB, given, gather)
     data = {name: read(name, channels[name].content_type or channels["train"].content_type, tables) for name in names}
     has_folds = "_kfold" in given

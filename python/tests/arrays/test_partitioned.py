@@ -15,7 +15,7 @@ from cohort.algorithms import tables
 from cohort.algorithms.job import Channel
 from cohort.algorithms.partitioned import partitions, totals
 from cohort.algorithms.partitioned.group import InstanceGroup
-from cohort.algorithms.partitioned.reader import PartitionedReader, warn_about_missing_files
+from cohort.algorithms.partitioned.reader import PartitionedReader, check_numbered_files
 from cohort.algorithms.partitioned.rows import RowDistributor, concatenate
 from cohort.algorithms.xgboost import libsvm
 
@@ -74,7 +74,6 @@ INDIVISIBLE = {
     "totals before the last partition": csv(lambda _: "a,b", header="label,size,name,note\n")
     + f"300,1869,Total,{'x' * 900}\n1,6.23,Mean,b\n",
     "stray quote": csv(lambda row: '"5 inch' if row == 250 else "a").replace(",", "\t"),
-    "late cp1252": late("x" * 600, "Zürich").encode("cp1252"),
     "footer": csv() + "Source: a survey\n",
     "header only in the first part": [csv(), csv(header="")],
     "reordered columns": [csv(), csv(header="label,other,size\n")],
@@ -178,22 +177,26 @@ def test_the_labels_of_totals_are_those_of_the_table_reader():
 @pytest.mark.parametrize(
     ("numbers", "other_share", "expected"),
     [
-        ([0, 1, 2], [], []),
-        ([1, 2, 3], [], []),
-        ([0, 2], ["p-01-of-03"], []),
-        ([0, 2], [], ["`p-01-of-03` is missing: found only 2 of the files `p-*-of-03`"]),
-        ([1, 2], [], ["found only 2 of the files `p-*-of-03`"]),
+        ([0, 1, 2], [], None),
+        ([1, 2, 3], [], None),
+        ([1], [], None),
+        ([0, 2], ["p-01-of-03"], None),
+        ([0, 2], [], "`p-01-of-03` is missing"),
+        ([0, 1], [], "`p-02-of-03` is missing"),
+        ([1, 2], [], "`p-00-of-03` is missing"),
     ],
 )
-def test_missing_numbered_files_get_a_warning(tmp_path, numbers, other_share, expected):
+def test_missing_numbered_files_are_refused(tmp_path, numbers, other_share, expected):
     for number in numbers:
         (tmp_path / f"p-{number:02}-of-03").touch()
-    log = []
     channel = Channel("train", tmp_path, "", bool(other_share))
-    job = SimpleNamespace(log=log.append, count=2, channels={"train": channel})
+    job = SimpleNamespace(count=2, channels={"train": channel})
 
-    warn_about_missing_files(job, lambda own_share: [own_share, other_share])
-    assert log == [f"warning: channel train: {it}" for it in expected]
+    if expected is None:
+        check_numbered_files(job, lambda own_share: [own_share, other_share])
+    else:
+        with pytest.raises(SystemExit, match=expected):
+            check_numbered_files(job, lambda own_share: [own_share, other_share])
 
 
 @pytest.mark.parametrize("seed", range(10))

@@ -12,7 +12,7 @@ import lightgbm
 
 from .. import tables, trees
 from ..job import STOPPED_EXIT_CODE, Job
-from ..partitioned.reader import should_partition, warn_about_missing_files
+from ..partitioned.reader import check_numbered_files, should_partition
 from ..peers import Peers
 from ..results import format_metrics_line
 from .large_tables import PartitionedProblem, SequenceDataset
@@ -193,7 +193,7 @@ def train(job: Job) -> None:
     is_partitioned = should_partition(
         job, data_loading, peers.gather, lambda: has_whole_table_checkpoint(job)
     )
-    warn_about_missing_files(job, peers.gather if is_partitioned else None)
+    check_numbered_files(job, peers.gather if is_partitioned else None)
     problem_class = PartitionedProblem if is_partitioned else trees.TabularProblem
     problem = problem_class(job, implied_label_kind, peers.gather)
 

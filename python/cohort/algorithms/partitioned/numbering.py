@@ -12,17 +12,21 @@ NUMBERED_NAME = re.compile(r"(?P<prefix>.*?)(?P<number>\d+)(?P<suffix>-of-(?P<to
 
 def describe_missing_files(names: Iterable[str]) -> Iterator[str]:
     """Yields a message for each incomplete series."""
-    digits_by_series = defaultdict(list)
+    # The ending does not identify a series, because the Hub puts each file's hash there.
+    matches_by_series: dict[tuple[str, int], list[re.Match[str]]] = defaultdict(list)
     for match in filter(None, map(NUMBERED_NAME.fullmatch, names)):
-        series = match["prefix"], match["suffix"], int(match["total"])
-        digits_by_series[series].append(match["number"])
+        matches_by_series[match["prefix"], int(match["total"])].append(match)
 
-    for (prefix, suffix, total), digits in digits_by_series.items():
-        numbers = set(map(int, digits))
-        first_missing = next(it for it in itertools.count(min(numbers)) if it not in numbers)
-        found = f"found only {len(numbers):,} of the files `{prefix}*{suffix}`"
-        if first_missing < max(numbers):
-            width = min(map(len, digits))
-            yield f"`{prefix}{first_missing:0{width}}{suffix}` is missing: {found}"
-        elif len(numbers) < total:
-            yield found
+    for (prefix, total), matches in matches_by_series.items():
+        numbers = {int(match["number"]) for match in matches}
+        missing = next(it for it in itertools.count(min(numbers)) if it not in numbers)
+        if missing > max(numbers):
+            if len(numbers) >= total:
+                continue
+            # Numbers start at 0 or at 1.
+            first = int(max(numbers) >= total)
+            missing = next(it for it in itertools.count(first) if it not in numbers)
+
+        width = min(len(match["number"]) for match in matches)
+        name = f"{prefix}{missing:0{width}}{matches[0]['suffix']}"
+        yield f"`{name}` is missing (found {len(numbers):,} of {total:,})"

@@ -60,8 +60,8 @@ def should_partition(
     return True
 
 
-def warn_about_missing_files(job: Job, gather: tables.Gather | None) -> None:
-    """Checks numbered file names. Sharded channels need `gather`, which older releases do not expect."""
+def check_numbered_files(job: Job, gather: tables.Gather | None) -> None:
+    """Exits if a numbered file is missing. Sharded channels need `gather`, which older releases do not expect."""
     for name, channel in sorted(job.channels.items()):
         is_divided = channel.is_sharded and job.count > 1
         if name in NON_TABLE_CHANNELS or (is_divided and not gather):
@@ -77,8 +77,11 @@ def warn_about_missing_files(job: Job, gather: tables.Gather | None) -> None:
         if is_divided and gather:
             file_names = [it for share in gather(file_names) for it in share]
 
-        for message in describe_missing_files(file_names):
-            job.log(f"warning: channel {name}: {message}")
+        # A channel that names one file looks like a folder with only that file.
+        if len(file_names) > 1 and (problems := "; ".join(describe_missing_files(file_names))):
+            raise SystemExit(
+                f"channel {name}: {problems}: add it, or rename the others to train without it"
+            )
 
 
 def create_group(job: Job, gather: tables.Gather) -> InstanceGroup:
