@@ -9,6 +9,9 @@ use std::sync::Arc;
 use serde::Deserialize;
 use tempfile::NamedTempFile;
 
+/// Allows the 2 GiB window of `zstd --long=31`, the largest that the program writes.
+const MAX_ZSTD_WINDOW_LOG: u32 = 31;
+
 /// A table's file format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -142,7 +145,12 @@ impl TableSource {
         let (bytes, magic) = peek(bytes)?;
         let (bytes, magic) = match magic[..] {
             [0x1f, 0x8b, ..] => peek(Box::new(flate2::read::MultiGzDecoder::new(bytes)))?,
-            [0x28, 0xb5, 0x2f, 0xfd, ..] => peek(Box::new(zstd::Decoder::new(bytes)?))?,
+            // `pzstd` starts with a skippable frame.
+            [0x28, 0xb5, 0x2f, 0xfd, ..] | [0x50..=0x5f, 0x2a, 0x4d, 0x18, ..] => {
+                let mut decoder = zstd::Decoder::new(bytes)?;
+                decoder.window_log_max(MAX_ZSTD_WINDOW_LOG)?;
+                peek(Box::new(decoder))?
+            }
             _ => return Ok((bytes, magic, false)),
         };
         Ok((bytes, magic, true))

@@ -1,14 +1,15 @@
 //! A channel is a named data input of a job, such as `train` or `validation`. This module resolves
 //! its local path, settings and files.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use api_job::JobSpec;
 
 use crate::error::DataError;
-use crate::files::shard_reader::ShardReader;
+use crate::files::dataset_files::is_metadata;
+use crate::files::numbering::record_missing_shards;
 use crate::files::source::DataSource;
 use crate::files::splits;
 use crate::files::streamed::StreamedFiles;
@@ -83,10 +84,11 @@ impl<'a> Channel<'a> {
     /// paths of a stream's files are appended to `path`.
     ///
     /// # Errors
-    /// Fails if there are no data files, or if a numbered shard of a stream is missing or empty.
+    /// Fails if there are no data files, or if a numbered shard is missing or empty.
     pub fn list_files(&self, findings: &mut ChannelFindings) -> Result<Vec<PathBuf>, DataError> {
         let source = self.source();
         let mut files = Vec::new();
+        let mut empty_files = Vec::new();
         match self.stream {
             Some(stream) => {
                 for file in (0..stream.file_count()).map(|file| stream.file(file)) {
@@ -94,51 +96,51 @@ impl<'a> Channel<'a> {
                     if file.path.ancestors().any(is_hidden) {
                         findings.record_skipped_file("hidden", source.relative_name(&path));
                     } else if file.bytes == 0 {
-                        findings.record_skipped_file("empty", source.relative_name(&path));
+                        empty_files.push(path);
                     } else {
                         files.push(path);
                     }
                 }
             }
-            None if source.is_folder()? => files = walk_files(&source, findings)?,
+            None if source.is_folder()? => {
+                let is_empty = |path: &PathBuf| path.metadata().is_ok_and(|file| file.len() == 0);
+                (empty_files, files) =
+                    walk_files(&source, findings)?.into_iter().partition(is_empty);
+            }
             None => return Ok(vec![self.path.to_owned()]),
         }
 
-        files.retain(|path| {
-            let name = path.file_stem().unwrap_or_default().to_string_lossy().to_lowercase();
-            let is_metadata_file = ["readme", "license", "licence", "_success", "_metadata"]
-                .contains(&name.replace("_common", "").as_str());
-            let is_empty = path.metadata().is_ok_and(|file| file.len() == 0);
-            if is_metadata_file || is_empty {
-                let reason = if is_metadata_file { "not data" } else { "empty" };
-                findings.record_skipped_file(reason, source.relative_name(path));
+        for paths in [&mut files, &mut empty_files] {
+            for path in paths.extract_if(.., |path| is_metadata(self.relative_path(path))) {
+                findings.record_skipped_file("not data", source.relative_name(&path));
             }
-            !is_metadata_file && !is_empty
-        });
-
+        }
+        for path in &empty_files {
+            findings.record_skipped_file("empty", source.relative_name(path));
+        }
         if files.is_empty() {
             return Err(source.malformed(format!("contains no data{}", findings.format_skipped())));
         }
 
         let files = splits::select_split(&source, files, findings)?;
-        self.check_streamed_shards(&files, findings)?;
+        if !self.streams_single_file() {
+            let empty_files = Vec::from_iter(empty_files.iter().map(|it| self.relative_path(it)));
+            let shards = files.iter().map(|path| self.relative_path(path));
+            record_missing_shards(shards, &empty_files, findings);
+            findings.check_skipped(&source, 0, self.allow_skipped)?;
+        }
         Ok(files)
     }
 
-    /// Checks that the series of numbered shards among `paths` are intact.
-    fn check_streamed_shards(
-        &self,
-        paths: &[PathBuf],
-        findings: &mut ChannelFindings,
-    ) -> Result<(), DataError> {
-        let Some(stream) = self.stream else { return Ok(()) };
-        let paths: HashSet<&Path> = paths.iter().map(PathBuf::as_path).collect();
-        let is_listed =
-            |file: &usize| paths.contains(self.path.join(stream.file_path(*file)).as_path());
-        let files = Vec::from_iter((0..stream.file_count()).filter(is_listed));
+    /// Returns whether the channel streams a file that the user named, rather than a folder.
+    pub(crate) fn streams_single_file(&self) -> bool {
+        let is_named = |stream: &Arc<dyn StreamedFiles>| {
+            stream.file_count() == 1 && self.path.ends_with(stream.file_path(0))
+        };
+        self.stream.is_some_and(is_named)
+    }
 
-        let shards = ShardReader::new(self.name, stream);
-        shards.check_empty_shards(&files)?;
-        shards.check_numbering(&files, findings)
+    fn relative_path<'p>(&self, path: &'p Path) -> &'p Path {
+        path.strip_prefix(self.path).unwrap_or(path)
     }
 }

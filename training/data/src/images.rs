@@ -30,6 +30,7 @@ use crate::channel::Channel;
 use crate::dataset::BlockInput;
 use crate::dataset::{Dataset, Microbatch, SampleStream};
 use crate::error::DataError;
+use crate::files::numbering::record_missing_shards;
 use crate::files::source::{DataSource, has_extension};
 use crate::files::splits;
 use crate::files::walk::walk_files;
@@ -196,7 +197,10 @@ fn check_shift(augment: AugmentOptions, shape: ImageShape) -> Result<(), DataErr
 }
 
 /// Returns whether the channel's file names indicate images.
-pub(crate) fn holds_images(channel: &Channel<'_>) -> Result<bool, DataError> {
+///
+/// # Errors
+/// Fails if the channel cannot be listed.
+pub fn holds_images(channel: &Channel<'_>) -> Result<bool, DataError> {
     if let Some(files) = channel.stream {
         return Ok(stream::has_image_names(&**files));
     }
@@ -308,6 +312,11 @@ fn discover_files(
     }
 
     let files = splits::select_split(source, files, findings)?;
+    if format == StorageFormat::Tables {
+        // A file that is itself the channel has an empty name here, and so is in no series.
+        let shards = files.iter().filter_map(|path| path.strip_prefix(source.path).ok());
+        record_missing_shards(shards, &[], findings);
+    }
     if files.is_empty() {
         return Err(source.malformed(
             "holds no images: expected a folder of images per class, tables or idx files",

@@ -37,7 +37,7 @@ pub use images::geometry::{ImageGeometry, ImageInputError};
 pub use images::labels::excerpt;
 pub use images::stream::{holds_only_image_archives, images_clearly_exceed_memory};
 pub use images::{
-    IMAGE_CONTENT_TYPES, ImageDataset, ImageOptions, open_images, open_listed_images,
+    IMAGE_CONTENT_TYPES, ImageDataset, ImageOptions, holds_images, open_images, open_listed_images,
 };
 pub use manifest::{ManifestError, ManifestLine, ManifestReader};
 pub use mixture::{JobDatasets, MixedSource, indices_within};
@@ -51,7 +51,7 @@ pub use text::crates::{find_crate_sources, read_crate_names};
 pub use text::layout::{ChatRenderer, RenderScope, SpecialTokens, TextLayout};
 pub use text::loss_masking::FineTuningOptions;
 pub use text::packer::open_tokenizer;
-pub use text::packer::{PackOptions, PackReport, pack};
+pub use text::packer::{PackOptions, PackReport, pack, pack_sources};
 pub use text::raw::needs_streaming;
 pub use text::recipe::build_pack_from_recipe;
 pub use text::shards::{MEGATRON_HINT, holds_token_shards};

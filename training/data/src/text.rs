@@ -10,14 +10,17 @@ pub(crate) mod loss_masking;
 mod megatron;
 pub(crate) mod pack;
 pub(crate) mod packer;
+mod parquet_rows;
 pub(crate) mod raw;
 pub(crate) mod recipe;
 pub(crate) mod shards;
 pub(crate) mod text_rows;
+mod token_rows;
 mod token_stream;
 pub(crate) mod tokens;
 pub(crate) mod tools;
 
+use std::io::Read;
 use std::path::{Path, PathBuf};
 
 use encoding_rs::UTF_8;
@@ -25,12 +28,16 @@ use serde_json::value::RawValue;
 use table_reader::{DecodedContent, decode};
 
 use crate::error::DataError;
+use crate::files::dataset_files::{
+    ListedFile, SHARD_EXTENSIONS, is_named_like_corpus, select_text_files,
+};
 use crate::files::limits::MAX_CHANNEL_BYTES;
 use crate::files::source::{DataSource, has_extension, message_without_path};
 use crate::files::walk::walk_files;
 use crate::findings::ChannelFindings;
 use crate::text::json_rows::{
-    ROW_FORMAT_HINT, RowFormat, describe_unrecognized_rows, parse_concatenated_objects,
+    ROW_FORMAT_HINT, RowFormat, TEXT_COLUMN_HINT, TEXT_KEYS, describe_unrecognized_rows,
+    parse_concatenated_objects, resembles_object,
 };
 use crate::text::layout::{TextDocument, TextLayout};
 use crate::text::text_rows::TextRowReader;
@@ -39,7 +46,7 @@ use crate::text::text_rows::TextRowReader;
 pub const DOCUMENT_SEPARATOR: u8 = 0;
 
 /// Number of leading rows used to detect a file's row format.
-const FORMAT_DETECTION_ROWS: usize = 10;
+const FORMAT_DETECTION_ROWS: usize = 100;
 
 /// A file that may hold text.
 #[derive(Debug)]
@@ -47,20 +54,30 @@ pub(crate) struct TextFile {
     pub(crate) path: PathBuf,
     /// The name used in messages.
     name: String,
-    /// Whether the user named this file, and so expects text in it.
-    is_explicit_input: bool,
+    /// Whether the file must hold text: the user named it, or it has a name such as `a.jsonl`.
+    expects_text: bool,
 }
 
-/// Lists the files under `inputs`, in input order and then by name. `extensions` (without the dot;
-/// empty means all) filters the files in folders. A file that is itself an input is always
-/// included.
+/// Says which files of a folder are read.
+pub(crate) struct FileFilter<'a> {
+    /// Without the dot. Empty means all.
+    pub(crate) extensions: &'a [String],
+    /// Recognizes the file that is being written.
+    pub(crate) is_output: &'a dyn Fn(&Path) -> bool,
+    /// See [`TextLayout::reads_all_files`].
+    pub(crate) reads_all_files: bool,
+    pub(crate) allow_skipped: bool,
+}
+
+/// Lists the files under `inputs`, in input order and then by name. A file that is itself an input
+/// is included whatever its name.
 pub(crate) fn collect_text_files(
     inputs: &[DataSource<'_>],
-    extensions: &[String],
+    filter: &FileFilter<'_>,
     findings: &mut ChannelFindings,
 ) -> Result<Vec<TextFile>, DataError> {
     let mut files = Vec::new();
-    for input in inputs {
+    for input in inputs.iter().filter(|input| !(filter.is_output)(input.path)) {
         // With several inputs, relative names could be ambiguous.
         let display_name = |path: &Path| match inputs {
             [_] => input.relative_name(path),
@@ -70,18 +87,62 @@ pub(crate) fn collect_text_files(
         if !input.is_folder()? {
             let path = input.path.to_owned();
             let name = display_name(input.path);
-            files.push(TextFile { path, name, is_explicit_input: true });
+            files.push(TextFile { path, name, expects_text: true });
             continue;
         }
 
+        let mut listing = Vec::new();
         for path in walk_files(input, findings)? {
-            let name = display_name(&path);
-            if matches_extensions(&path, extensions) {
-                files.push(TextFile { path, name, is_explicit_input: false });
-            } else {
-                findings.record_skipped_file("a different file extension", name);
+            if !matches_extensions(&path, filter.extensions) {
+                findings.record_skipped_file("a different file extension", display_name(&path));
+            } else if !(filter.is_output)(&path) {
+                let bytes = path.metadata().map_or(0, |metadata| metadata.len());
+                let path = path.strip_prefix(input.path).unwrap_or(&path).to_owned();
+                listing.push(ListedFile { path, bytes });
             }
         }
+
+        let selected = match filter.reads_all_files {
+            true => Vec::from_iter(0..listing.len()),
+            false => select_text_files(input, &listing, filter.allow_skipped, findings)?,
+        };
+        for file in selected {
+            let path = input.path.join(&listing[file].path);
+            let name = display_name(&path);
+            let expects_text = !filter.reads_all_files && is_named_like_corpus(&path);
+            files.push(TextFile { path, name, expects_text });
+        }
+    }
+    Ok(files)
+}
+
+/// Lists the files of a channel that is loaded into memory.
+pub(crate) fn collect_channel_files(
+    source: &DataSource<'_>,
+    layout: TextLayout<'_>,
+    allow_skipped: bool,
+    findings: &mut ChannelFindings,
+) -> Result<Vec<TextFile>, DataError> {
+    let reads_all_files = layout.reads_all_files;
+    let filter = FileFilter {
+        extensions: &[],
+        is_output: &|_: &Path| false,
+        reads_all_files,
+        allow_skipped,
+    };
+    let files = collect_text_files(&[*source], &filter, findings)?;
+
+    // Even `allow_skipped` must not turn a folder of shards into its log file.
+    let is_named_like_shard = |file: &TextFile| has_extension(&file.path, &SHARD_EXTENSIONS);
+    if !reads_all_files
+        && let Some(other) = files.iter().find(|file| !is_named_like_shard(file))
+        && let Some(shard) = files.iter().find(|file| is_named_like_shard(file) && file.is_shard())
+    {
+        return Err(source.malformed(format!(
+            "holds tokenized data, such as `{}`, but also `{}`; expected either tokens or text: \
+             move the files that you do not want to train on elsewhere",
+            shard.name, other.name
+        )));
     }
     Ok(files)
 }
@@ -94,6 +155,13 @@ fn matches_extensions(path: &Path, extensions: &[String]) -> bool {
 }
 
 impl TextFile {
+    fn is_shard(&self) -> bool {
+        let Ok(file) = std::fs::File::open(&self.path) else { return false };
+        let mut head = Vec::new();
+        file.take(pack::HEADER_BYTES as u64).read_to_end(&mut head).is_ok()
+            && shards::has_shard_signature(&head)
+    }
+
     /// Calls `on_text` with the file's content, or once per row for JSON Lines and Parquet files.
     ///
     /// # Errors
@@ -105,22 +173,23 @@ impl TextFile {
         on_text: &mut dyn FnMut(TextDocument) -> Result<(), DataError>,
     ) -> Result<(), DataError> {
         let name = self.name.as_str();
-        if has_extension(&self.path, &["parquet"]) {
+        let source = DataSource::channel(name, &self.path);
+        if has_extension(&self.path, &["parquet"])
+            || (!layout.trusts_names() && source.is_parquet())
+        {
             return TextRowReader { file_name: name, layout, findings, on_text }
                 .read_parquet(&self.path);
         }
 
-        let source = DataSource::channel(name, &self.path);
         let content = match source.read(MAX_CHANNEL_BYTES) {
-            Ok(bytes) => {
-                if shards::has_shard_signature(&bytes) {
-                    let warning = "these shards are not used, because their folder also has other files: \
-                        to train on the shards, move those files elsewhere";
-                    findings.warn_at(warning, name.to_owned());
-                }
-                decode(bytes)
+            Ok(bytes) if !layout.reads_all_files && shards::has_shard_signature(&bytes) => {
+                findings.has_skipped_bin_or_idx |= has_extension(&self.path, &["bin", "idx"]);
+                DecodedContent::Damaged("holds tokens, expected text".into())
             }
-            Err(_) if !self.is_explicit_input && source.is_archive() => DecodedContent::NotText,
+            Ok(bytes) => decode(bytes),
+            Err(_) if layout.reads_all_files && !self.expects_text && source.is_archive() => {
+                DecodedContent::NotText
+            }
             Err(error) => {
                 findings.has_oversized_file |= matches!(error, DataError::TooLarge { .. });
                 DecodedContent::Damaged(message_without_path(error))
@@ -156,15 +225,61 @@ impl TextFile {
 
     fn record_not_text(&self, findings: &mut ChannelFindings) {
         findings.has_skipped_bin_or_idx |= has_extension(&self.path, &["bin", "idx"]);
-        match self.is_explicit_input {
+        match self.expects_text {
             true => findings.record_unusable_file("not text", &self.name),
             false => findings.record_skipped_file("not text", &self.name),
         }
     }
 
-    fn looks_like_rows(&self, text: &str, layout: TextLayout<'_>) -> bool {
-        let row_format = RowFormat::detect(text.trim_start().lines().take(1), layout);
-        has_extension(&self.path, &["csv", "tsv"]) || row_format != Ok(None)
+    fn is_named_like_json(&self, layout: TextLayout<'_>) -> bool {
+        // With `reads_all_files`, the documents must stay those that stored jobs began with.
+        let is_zstd = self.path.extension().is_some_and(|extension| extension == "zstd");
+        has_extension(&self.path, &["json", "jsonl", "ndjson"])
+            && !(is_zstd && layout.trusts_names())
+    }
+
+    /// Returns whether the file, which starts with `text`, must be read as JSON rows.
+    fn holds_rows(&self, text: &str, layout: TextLayout<'_>) -> bool {
+        if self.is_named_like_json(layout) || layout.trusts_names() {
+            return self.is_named_like_json(layout);
+        }
+
+        let lines = text.lines().filter(|line| !line.trim().is_empty());
+        let lines: Vec<&str> = lines.take(FORMAT_DETECTION_ROWS).collect();
+        let object_count = lines.iter().filter(|line| resembles_object(line)).count();
+        let is_known = |rows: &[&str]| RowFormat::detect(rows.iter().copied(), layout) != Ok(None);
+        if 2 * object_count > lines.len() {
+            // The name `.txt` asks for unknown JSON to be plain text.
+            return (object_count > 1 && !has_extension(&self.path, &["txt"])) || is_known(&lines);
+        }
+
+        let list = text
+            .trim_start()
+            .starts_with('[')
+            .then(|| serde_json::from_str::<Vec<&RawValue>>(text));
+        let Some(Ok(items)) = list else { return false };
+        let items: Vec<&str> =
+            items.into_iter().take(FORMAT_DETECTION_ROWS).map(RawValue::get).collect();
+        is_known(&items)
+    }
+
+    /// Rejects a table of texts, whose separators and other columns a model would learn.
+    fn check_not_table(&self, text: &str, layout: TextLayout<'_>) -> Result<(), String> {
+        if layout.trusts_names() || !has_extension(&self.path, &["csv", "tsv"]) {
+            return Ok(());
+        }
+
+        let header = text.lines().next().unwrap_or_default().to_lowercase();
+        let mut names = header.split([',', ';', '\t']).map(|name| name.trim_matches(['"', ' ']));
+        let has_text_column =
+            names.any(|name| TEXT_KEYS.contains(&name) || ["prompt", "messages"].contains(&name));
+        if has_text_column || layout.text_column.is_some() || layout.special_tokens.is_some() {
+            return Err(format!(
+                "is a table, expected text, JSON lines or Parquet: {ROW_FORMAT_HINT}, or rename it \
+                 to .txt to train on it as plain text"
+            ));
+        }
+        Ok(())
     }
 
     fn read_text(
@@ -175,16 +290,10 @@ impl TextFile {
         on_text: &mut dyn FnMut(TextDocument) -> Result<(), DataError>,
     ) -> Result<(), DataError> {
         let name = self.name.as_str();
-        let is_json_lines = has_extension(&self.path, &["jsonl", "ndjson"]);
-        if !is_json_lines && !has_extension(&self.path, &["json"]) {
-            if layout.special_tokens.is_some() && self.looks_like_rows(&text, layout) {
-                let note = format!(
-                    "read as plain text, not as rows ({ROW_FORMAT_HINT}, in a .jsonl file)"
-                );
-                match self.is_explicit_input {
-                    true => findings.warn(format!("{name} is {note}")),
-                    false => findings.note_file(&note, name),
-                }
+        if !self.holds_rows(&text, layout) {
+            if let Err(reason) = self.check_not_table(&text, layout) {
+                findings.record_unusable_file(&reason, name);
+                return Ok(());
             }
             return on_text(text.into());
         }
@@ -192,12 +301,14 @@ impl TextFile {
         let is_list = !layout.texts_only && text.trim_start().starts_with('[');
         let list = match is_list {
             true => serde_json::from_str::<Vec<&RawValue>>(&text).ok(),
-            // Accept concatenated JSON objects only with fine-tuning options. Jobs from earlier
-            // releases lack these options and skipped such files, so they must continue to do so.
-            false => layout
-                .special_tokens
-                .and(layout.tuning)
-                .and_then(|_| parse_concatenated_objects(&text)),
+            // Stored jobs accept concatenated JSON objects only if they fine-tune, and must resume on
+            // the same data.
+            false
+                if layout.trusts_names() && layout.special_tokens.and(layout.tuning).is_none() =>
+            {
+                None
+            }
+            false => parse_concatenated_objects(&text),
         };
         let (unit, mut rows): (_, Box<dyn Iterator<Item = (u64, &str)>>) = match &list {
             Some(list) => ("item", Box::new((1..).zip(list.iter().map(|item| item.get())))),
@@ -210,28 +321,26 @@ impl TextFile {
         let first_rows: Vec<_> = rows.by_ref().take(FORMAT_DETECTION_ROWS).collect();
         match RowFormat::detect(first_rows.iter().map(|(_, row)| *row), layout) {
             Ok(Some(row_format)) => {
-                findings.note_file(&row_format.description(), name);
+                findings.note_file(&row_format.description(layout), name);
                 let mut reader = TextRowReader { file_name: name, layout, findings, on_text };
                 return reader.read_json(first_rows.into_iter().chain(rows), unit, row_format);
             }
             Err(reason) => findings.record_unusable_file(&reason, name),
-            // When fine-tuning, training on raw JSON syntax is almost certainly a mistake.
-            Ok(None) if layout.special_tokens.is_some() => {
+            Ok(None) if first_rows.is_empty() && !layout.trusts_names() => {
+                findings.record_skipped_file("empty", name)
+            }
+            // Training on raw JSON syntax is almost certainly a mistake.
+            Ok(None) if layout.special_tokens.is_some() || !layout.trusts_names() => {
                 let detail = describe_unrecognized_rows(
                     &text,
                     first_rows.first().map_or("", |(_, row)| row),
                 );
                 let reason = format!(
-                    "has no rows in a known format{detail}: {ROW_FORMAT_HINT}, or rename it to .txt to train on it as plain text"
+                    "has no rows in a known format{detail}: {TEXT_COLUMN_HINT}, {ROW_FORMAT_HINT}, or rename it to .txt to train on it as plain text"
                 );
                 findings.record_unusable_file(&reason, name);
             }
             Ok(None) => {
-                if is_json_lines {
-                    findings.warn(format!(
-                        "{name} is read as plain text, since its lines have no `text` or `content`"
-                    ));
-                }
                 drop(rows);
                 return on_text(text.into());
             }
@@ -256,7 +365,9 @@ mod tests {
         let source = DataSource::channel("train", &path);
         let mut findings = ChannelFindings::new(&source);
         let mut texts = Vec::new();
-        for file in collect_text_files(&[source], &[], &mut findings).expect("lists") {
+        for file in collect_channel_files(&source, TextLayout::default(), true, &mut findings)
+            .expect("lists")
+        {
             let mut collect = |text: TextDocument| {
                 texts.push(text.content);
                 Ok(())
@@ -294,12 +405,11 @@ mod tests {
             ("a.jsonl", format!("{row}\n{{\"text\": \"a\"}}"), 1, "line 2: has no `prompt`"),
             ("a.json", format!("[\n{pretty_json},]"), 0, "at line 6 column 2"),
             ("a.json", format!("{{\"data\": [{row}]}}"), 0, "keys of the first row: `data`"),
-            ("a.txt", row.into(), 1, "read as plain text, not as rows"),
-            ("a.csv", "prompt,completion\na,b".into(), 1, "read as plain text, not as rows"),
+            ("a.txt", row.into(), 1, "is a separate text"),
+            ("a.csv", "prompt,completion\na,b".into(), 0, "is a table"),
         ] {
             let folder = TestFolder::with_files(&[(name, content.as_bytes())]);
-            let file =
-                TextFile { path: folder.path(name), name: name.into(), is_explicit_input: true };
+            let file = TextFile { path: folder.path(name), name: name.into(), expects_text: true };
             let mut findings = ChannelFindings::default();
             let mut text_count = 0;
             let mut collect = |_| {
@@ -320,34 +430,31 @@ mod tests {
     fn every_file_is_used_or_reported() {
         let folder = TestFolder::with_files(&[
             ("a.txt", "\u{feff}plain\r\n".as_bytes()),
-            ("b.txt", &b"M\xe4dchen h\xf6ren sch\xf6ne B\xfccher \xfcber K\xf6nige ".repeat(4)),
             ("c.md", b"\xff\xfeh\0i\0"),
             ("d.txt", &gzip(b"packed")),
             ("e.txt", b""),
             ("f.png", b"\x89PNG\r\n\x1a\n\0\0\0\rIHDR"),
-            ("g.zip", b"PK\x03\x04and so on"),
-            ("h.txt", &b"k\xf6nnen sp\xe4ter gr\xf6\xdfere Stra\xdfen ".repeat(4)),
             ("i.csv", b"a,b\n1,2\n"),
         ]);
 
         let (texts, report, error) = read_texts(&folder, "");
-        let german = ["Mädchen hören schöne Bücher über Könige ", "können später größere Straßen "];
-        let german = german.map(|text| text.repeat(4));
-        let expected = ["plain\r\n", &german[0], "hi", "packed", &german[1], "a,b\n1,2\n"];
+        let expected = ["plain\r\n", "hi", "packed", "a,b\n1,2\n"];
         assert_eq!((texts, error), (expected.map(str::to_owned).to_vec(), None));
         assert_eq!(
             report.to_string(),
-            "train: 6 tokens in 6 samples, from 6 files\n  \
-             note: read as windows-1252: b.txt, h.txt\n  \
+            "train: 4 tokens in 4 samples, from 4 files\n  \
              note: read as UTF-16LE: c.md\n  \
              left out: 1 (empty): e.txt\n  \
-             left out: 2 (not text): f.png, g.zip"
+             left out: 1 (not text): f.png"
         );
 
         // An explicitly named file must contain text.
         let (texts, _, error) = read_texts(&folder, "f.png");
         assert!(texts.is_empty() && error.expect("refused").contains("not text"));
-        let error = read_texts(&folder, "g.zip").2.expect("refused");
+
+        // An archive may hold data, so it is not skipped.
+        folder.write("g.zip", b"PK\x03\x04and so on");
+        let error = read_texts(&folder, "").2.expect("refused");
         assert!(error.contains("a zip archive: unpack it first"), "{error}");
     }
 
@@ -381,17 +488,14 @@ mod tests {
             ("a.jsonl", lines.as_bytes()),
             ("b.json.gz", &gzip(b"{\"content\": \"three\", \"text\": null}\n{\"content\": \"\"}")),
             ("c.json", document),
-            ("d.jsonl", b"{\"words\": []}\n"),
+            ("d.txt", b"{\"words\": []}\n"),
             ("e.txt", b"{\"text\": \"four\"}\n"),
         ]);
 
         let (texts, report, error) = read_texts(&folder, "");
-        let document = std::str::from_utf8(document).expect("ASCII");
-        let plain_texts = ["{\"words\": []}\n", "{\"text\": \"four\"}\n"];
-        assert_eq!(texts, ["one\nline", "two", "three", document, plain_texts[0], plain_texts[1]]);
-        assert_eq!(report.notes[0], "each `text` is a separate text: a.jsonl");
+        assert_eq!(texts, ["one\nline", "two", "three", "a document", "{\"words\": []}\n", "four"]);
+        assert!(report.notes[0].starts_with("each `text` is a separate text: a.jsonl"), "{report}");
         assert_eq!(report.notes[1], "each `content` is a separate text: b.json.gz");
-        assert!(report.warnings[0].starts_with("d.jsonl is read as plain text"), "{report}");
         assert_eq!(report.left_out[0].to_string(), "1 (an empty text): b.json.gz line 2");
         assert_eq!(error, None);
 
@@ -408,6 +512,41 @@ mod tests {
         assert_eq!(report.left_out[0].names, expected_skipped);
         let error = error.expect("refused");
         assert!(error.contains("3 of 5 samples") && error.contains("line 4"), "{error}");
+    }
+
+    #[test]
+    fn rows_are_recognized_by_their_content() {
+        let rows = r#"{"score": NaN, "text": "a \" NaN"}
+            {"text": "b", "low": -Infinity}"#;
+        let after_bad_row = format!("{{\"text\": null}}\n{rows}");
+        let pzstd =
+            [b"\x50\x2a\x4d\x18\0\0\0\0".to_vec(), zstd::encode_all(rows.as_bytes(), 1).unwrap()]
+                .concat();
+
+        for (name, content) in [
+            ("part-1", rows.as_bytes()),
+            ("a.jsonl.1", rows.as_bytes()),
+            ("a.jsonl", after_bad_row.as_bytes()),
+            ("a.jsonl.zstd", pzstd.as_slice()),
+        ] {
+            let texts = read_texts(&TestFolder::with_files(&[(name, content)]), "").0;
+            assert_eq!(texts, ["a \" NaN", "b"], "{name}");
+        }
+    }
+
+    #[test]
+    fn text_under_another_key_needs_text_column() {
+        let rows = br#"{"id": 1, "raw_content": "some text"}"#;
+        let folder = TestFolder::with_files(&[("a.json.gz", &gzip(rows))]);
+        let error = read_texts(&folder, "").2.expect("refused");
+        assert!(error.contains("`raw_content`") && error.contains("text_column"), "{error}");
+
+        let layout = TextLayout { text_column: Some("raw_content"), ..TextLayout::default() };
+        let tokenizer = crate::TextTokenizer::byte_level();
+        let path = folder.path("");
+        let channel = crate::Channel::new("train", &path);
+        let dataset = crate::open_text(&channel, 1, 256, &tokenizer, layout).expect("opens");
+        assert_eq!(crate::Dataset::report(&dataset).tokens, Some(9));
     }
 
     #[test]

@@ -195,15 +195,16 @@ fn check_files(channels: &[Channel<'_>], force_rows: bool) -> Result<Vec<Channel
         return check_as_rows();
     }
 
-    // A token count means that the folder was read as text, so no image of its manifest was found.
-    let lacks_images = |(channel, report): (&Channel<'_>, &ChannelReport)| {
-        channel.path.join(ManifestIndex::FILE).is_file() && report.tokens.is_some()
+    let lacks_images = |channel: &Channel<'_>| {
+        channel.path.join(ManifestIndex::FILE).is_file()
+            && matches!(data::holds_images(channel), Ok(false))
     };
+    if channels.iter().any(lacks_images) {
+        return Err(CliError::usage("the manifest lists no image that exists")
+            .with_hint("`cluster data check JOB.toml` reads it as the job's algorithm does"));
+    }
+
     match data::check_channels(channels) {
-        Ok(reports) if channels.iter().zip(&reports).any(lacks_images) => {
-            Err(CliError::usage("the manifest lists no image that exists")
-                .with_hint("`cluster data check JOB.toml` reads it as the job's algorithm does"))
-        }
         Err(DataError::Malformed { is_non_image_table: true, .. }) => check_as_rows(),
         Err(error @ DataError::TooLarge { .. }) => Err(CliError::from(error)
             .with_hint("a job streams such data: check them with `cluster data check JOB.toml`")),
@@ -225,7 +226,8 @@ pub fn pack(global: &GlobalArgs, args: &DataPackArgs) -> Result<()> {
         return Err(CliError::usage("nothing to pack: pass files, folders or --crates"));
     }
 
-    let report = make_pack(PackOptions {
+    let write_pack = if args.crates.is_some() { data::pack_sources } else { make_pack };
+    let report = write_pack(PackOptions {
         inputs,
         output: args.output.clone(),
         tokenizer: args.tokenizer.clone(),

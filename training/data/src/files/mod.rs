@@ -1,7 +1,10 @@
 //! Finds files, and opens them whatever their compression.
 
+pub(crate) mod dataset_files;
 pub(crate) mod limits;
 pub(crate) mod local_streams;
+pub(crate) mod numbering;
+mod overlap;
 pub(crate) mod range_reader;
 pub(crate) mod shard_reader;
 pub(crate) mod source;

@@ -1,18 +1,19 @@
 //! Finds and reads the data files of a streamed channel, and names them in errors.
 
-use std::collections::HashSet;
 use std::io;
 use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 
+use super::dataset_files::{ListedFile, SHARD_EXTENSIONS, select_text_files};
 use super::source::DataSource;
 use super::streamed::{PendingRead, StreamedFile, StreamedFiles, finish_read};
 use super::walk::is_hidden;
+use crate::channel::Channel;
 use crate::error::{ContentError, DataError};
 use crate::findings::ChannelFindings;
 
-/// The stems of files that often accompany shards.
+/// The stems of the files that are not streamed even with `data_files = "all"`.
 const METADATA_NAMES: [&str; 16] = [
     "readme",
     "license",
@@ -31,8 +32,6 @@ const METADATA_NAMES: [&str; 16] = [
     "dataset_infos",
     "dataset_dict",
 ];
-/// A file with one of these extensions next to a shard is a shard too, even if it is damaged.
-const SHARD_EXTENSIONS: [&str; 3] = ["pack", "bin", "idx"];
 
 /// A streamed channel with its name.
 #[derive(Clone, Debug)]
@@ -109,7 +108,7 @@ impl ShardReader {
         files.iter().zip(&reads).map(|(file, read)| self.wait_for_read(*file, read)).collect()
     }
 
-    /// Returns the files that should be shards, and records the others in `findings`.
+    /// Returns the files of all splits, and records the others in `findings`.
     pub(crate) fn data_files(&self, findings: &mut ChannelFindings) -> Vec<usize> {
         let mut data_files = Vec::new();
         for file in 0..self.stream.file_count() {
@@ -127,78 +126,25 @@ impl ShardReader {
         data_files
     }
 
-    /// Fails if a numbered shard is empty, and `files` has others of its series. Spark's parts,
-    /// which are often empty, have no `-of-` in their names.
-    pub(crate) fn check_empty_shards(&self, files: &[usize]) -> Result<(), DataError> {
-        let series_of = |file: usize| -> Option<(String, String)> {
-            let path = self.stream.file_path(file).display().to_string();
-            let name = NumberedName::parse(&path)?;
-            Some((name.prefix.to_owned(), name.suffix.to_owned()))
-        };
-        let used_series: HashSet<_> = files.iter().filter_map(|file| series_of(*file)).collect();
-
-        for file in (0..self.stream.file_count()).filter(|file| self.size(*file) == 0) {
-            if series_of(file).is_some_and(|series| used_series.contains(&series)) {
-                return Err(self.malformed(
-                    file,
-                    "this shard is empty: write it again, or rename the others to train without it",
-                ));
-            }
-        }
-        Ok(())
-    }
-
-    /// Checks names such as `part-00003-of-00010.pack`. A gap between two shards is an error. Other
-    /// missing shards get a warning, because people often train on the first few.
-    pub(crate) fn check_numbering(
+    /// Returns the files that a text channel reads, and records the others in `findings`.
+    pub(crate) fn text_files(
         &self,
-        files: &[usize],
+        channel: &Channel<'_>,
+        reads_all_files: bool,
         findings: &mut ChannelFindings,
-    ) -> Result<(), DataError> {
-        let shards = files.iter().filter(|file| !self.has_extension(**file, "idx"));
-        let paths = shards.map(|file| self.stream.file_path(*file).display().to_string());
-        let names = Vec::from_iter(paths.filter(|name| name.contains("-of-")));
-        let mut numbered =
-            Vec::from_iter(names.iter().filter_map(|name| NumberedName::parse(name)));
-        numbered.sort();
-
-        for series in numbered
-            .chunk_by(|left, right| left.prefix == right.prefix && left.suffix == right.suffix)
-        {
-            let NumberedName { prefix, suffix, digits, total, .. } = series[0];
-            if let Some(pair) = series.windows(2).find(|pair| pair[1].number - pair[0].number > 1) {
-                let missing = format!("{prefix}{:0digits$}{suffix}", pair[0].number + 1);
-                return Err(DataSource::channel(&self.channel, Path::new(&missing)).malformed(
-                    "this shard is missing: add it, or rename the others to train without it",
-                ));
-            }
-            if series.len() < total {
-                findings
-                    .warn(format!("found only {} of the shards `{prefix}*{suffix}`", series.len()));
-            }
+    ) -> Result<Vec<usize>, DataError> {
+        if reads_all_files {
+            return Ok(self.data_files(findings));
         }
-        Ok(())
-    }
-}
+        if channel.streams_single_file() {
+            return Ok(vec![0]);
+        }
 
-/// A name such as `part-00003-of-00010.pack`. The names of one series sort next to each other.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct NumberedName<'a> {
-    prefix: &'a str,
-    /// Starts with `-of-`.
-    suffix: &'a str,
-    number: u64,
-    digits: usize,
-    total: usize,
-}
-
-impl<'a> NumberedName<'a> {
-    fn parse(name: &'a str) -> Option<Self> {
-        let (start, suffix) = name.split_at(name.rfind("-of-")?);
-        let total =
-            suffix["-of-".len()..].split(|it: char| !it.is_ascii_digit()).next()?.parse().ok()?;
-        let prefix = start.trim_end_matches(|it: char| it.is_ascii_digit());
-        let number = start[prefix.len()..].parse().ok()?;
-        Some(Self { total, prefix, suffix, number, digits: start.len() - prefix.len() })
+        let files =
+            Vec::from_iter((0..self.stream.file_count()).map(|file| ListedFile {
+                path: self.stream.file_path(file),
+                bytes: self.size(file),
+            }));
+        select_text_files(&channel.source(), &files, channel.allow_skipped, findings)
     }
 }

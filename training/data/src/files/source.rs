@@ -195,11 +195,14 @@ pub(crate) fn detect_archive(leading_bytes: &[u8]) -> Result<Option<&'static str
 }
 
 /// Returns whether `path` has one of `extensions` (lowercase, without the dot), ignoring a trailing
-/// `.gz` or `.zst`.
+/// `.gz`, `.zst` or `.zstd`.
 pub fn has_extension(path: &Path, extensions: &[&str]) -> bool {
     let name = path.file_name().map(|n| n.to_string_lossy().to_ascii_lowercase());
     let name = name.unwrap_or_default();
-    let name = [".gz", ".zst"].iter().find_map(|suffix| name.strip_suffix(suffix)).unwrap_or(&name);
+    let name = [".gz", ".zst", ".zstd"]
+        .iter()
+        .find_map(|suffix| name.strip_suffix(suffix))
+        .unwrap_or(&name);
     name.rsplit_once('.').is_some_and(|(_, e)| extensions.contains(&e))
 }
 

@@ -11,7 +11,7 @@ use crate::findings::ChannelFindings;
 
 /// A split, as recognized from a file, folder or channel name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum DatasetSplit {
+pub(super) enum DatasetSplit {
     Train,
     Validation,
     Test,
@@ -20,7 +20,7 @@ enum DatasetSplit {
 impl DatasetSplit {
     /// Detects the split in names such as `test.csv`, `X_train`, `TrainingSet`, `val2017` or
     /// `t10k-images`.
-    fn from_name(name: &str) -> Option<Self> {
+    pub(super) fn from_name(name: &str) -> Option<Self> {
         let mut words = vec![String::new()];
         let mut was_lowercase = false;
         for character in name.chars() {
@@ -44,7 +44,7 @@ impl DatasetSplit {
     }
 
     /// Returns the splits that suit `channel`, best first.
-    fn preferred_for(channel: &str) -> [Self; 2] {
+    pub(super) fn preferred_for(channel: &str) -> [Self; 2] {
         match Self::from_name(channel) {
             Some(Self::Train) => [Self::Train, Self::Train],
             Some(Self::Test) => [Self::Test, Self::Validation],

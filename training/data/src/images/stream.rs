@@ -35,6 +35,7 @@ use super::{ImageDataset, ImageOptions, check_shift};
 use crate::channel::Channel;
 use crate::error::DataError;
 use crate::files::limits::{MAX_AUTO_RESIZE_SIDE, MAX_CHANNEL_BYTES};
+use crate::files::numbering::record_missing_shards;
 use crate::files::shard_reader::ShardReader;
 use crate::files::streamed::StreamedFiles;
 use crate::findings::ChannelFindings;
@@ -123,7 +124,14 @@ pub(super) fn open(
             ImageFiles { kind: FileKind::Image, files } => {
                 folders::open(channel, reader, &files, labels, &mut findings)?
             }
-            shards => shards::open(reader, &shards, labels, &mut findings)?,
+            shards => {
+                if !channel.streams_single_file() {
+                    let paths = shards.files.iter().map(|file| stream.file_path(*file));
+                    record_missing_shards(paths, &[], &mut findings);
+                    findings.check_skipped(&source, 0, channel.allow_skipped)?;
+                }
+                shards::open(reader, &shards, labels, &mut findings)?
+            }
         },
     };
     findings.check_skipped(&source, summary.image_count(), channel.allow_skipped)?;

@@ -85,7 +85,7 @@ fn build_nested_list(
         .collect()
 }
 
-fn field_to_json(field: Field) -> Value {
+pub(crate) fn field_to_json(field: Field) -> Value {
     match field {
         Field::Null => Value::Null,
         Field::Bool(value) => value.into(),

@@ -10,14 +10,16 @@ use serde_json::error::Category;
 use serde_json::value::RawValue;
 use serde_json::{Deserializer, Map, Value};
 
+use crate::files::limits::MAX_LINE_BYTES;
 use crate::text::conversation::{Conversation, Message, is_blank, read_messages};
 use crate::text::layout::{RenderScope, TextDocument, TextLayout};
 use crate::text::loss_masking::find_template_warnings;
+use crate::text::token_rows::read_token_row;
 use crate::text::tools::read_tools;
 
 /// Keys or columns that hold the text. The first one present in a file is used.
 pub(crate) const TEXT_KEYS: [&str; 2] = ["text", "content"];
-const CONVERSATION_KEYS: [&str; 3] = ["messages", "conversations", "conversation"];
+pub(crate) const CONVERSATION_KEYS: [&str; 3] = ["messages", "conversations", "conversation"];
 /// Common key pairs that have no standard rendering as text.
 const UNSUPPORTED_KEY_PAIRS: [[&str; 2]; 7] = [
     ["instruction", "output"],
@@ -39,6 +41,10 @@ const TEMPLATE_VARIABLES_KEY: &str = "chat_template_kwargs";
 /// Advice for rows in an unsupported format.
 pub(crate) const ROW_FORMAT_HINT: &str =
     "write JSON lines with `text`, with `messages`, or with `prompt` and `completion`";
+/// Advice for rows whose text is under an unknown key.
+pub(crate) const TEXT_COLUMN_HINT: &str = "name the text's key in hyperparameters.text_column";
+/// Stands for a line that is too long to be streamed.
+pub(crate) const OVERLONG_ROW: &str = "{overlong row}";
 const NO_TEMPLATE_ERROR: &str = "conversations (`messages`) need a chat template: pass the file \
                            directly to a job that starts from a chat model, or write lines with \
                            `text`";
@@ -48,6 +54,10 @@ const NO_TEMPLATE_ERROR: &str = "conversations (`messages`) need a chat template
 pub(crate) enum RowFormat {
     /// Plain text under this key.
     Text(&'static str),
+    /// Plain text under the key that [`TextLayout::text_column`] names.
+    NamedText,
+    /// `input_ids`, perhaps with `attention_mask` and `labels`.
+    Tokens,
     /// Messages under this key.
     Conversation(&'static str),
     /// `prompt` and `completion`, as two strings or two lists of messages.
@@ -67,6 +77,39 @@ fn text_field(row: &str, key: &str) -> Option<String> {
         Some(Value::String(text)) => Some(text),
         _ => None,
     }
+}
+
+fn named_text_field(row: &str, layout: TextLayout<'_>) -> Option<String> {
+    let fields = serde_json::from_str::<RawFields<'_>>(row).ok()?;
+    serde_json::from_str(fields.get(layout.text_column?)?.get()).ok()
+}
+
+/// Returns whether a line looks like a JSON object, even if it is damaged or cut off.
+pub(crate) fn resembles_object(line: &str) -> bool {
+    line.trim_start().starts_with('{') && line.contains("\":")
+}
+
+/// Replaces the `NaN` and `Infinity` that Python writes, and that JSON lacks, with `null`.
+pub(crate) fn without_non_finite<'a>(row: &'a str, layout: TextLayout<'_>) -> Cow<'a, str> {
+    if layout.trusts_names() || !(row.contains("NaN") || row.contains("Infinity")) {
+        return row.into();
+    }
+
+    let mut output = String::with_capacity(row.len());
+    let mut is_in_string = false;
+    for piece in row.split_inclusive('"') {
+        if is_in_string {
+            output.push_str(piece);
+            let text = piece.strip_suffix('"').unwrap_or(piece);
+            let backslashes = text.len() - text.trim_end_matches('\\').len();
+            is_in_string = !backslashes.is_multiple_of(2);
+        } else {
+            let piece = piece.replace("-Infinity", "null").replace("Infinity", "null");
+            output.push_str(&piece.replace("NaN", "null"));
+            is_in_string = true;
+        }
+    }
+    output.into()
 }
 
 /// Returns whether a key or column could hold training data instead of metadata.
@@ -108,16 +151,19 @@ impl RowFormat {
         mut rows: impl Iterator<Item = &'a str>,
         layout: TextLayout<'_>,
     ) -> Result<Option<Self>, String> {
-        let first_format = Self::detect_in_row(rows.next().unwrap_or_default(), layout)?;
-        // Fall back to later rows, so that a malformed first example is reported like any other bad
-        // row.
-        let later_formats = rows.filter_map(|row| Self::detect_in_row(row, layout).ok()?);
-        let mut example_formats =
-            later_formats.filter(|it| layout.tuning.is_some() && !matches!(it, Self::Text(_)));
-        Ok(first_format.or_else(|| example_formats.next()))
+        let detect = |row: &str| Self::detect_in_row(&without_non_finite(row, layout), layout);
+        let first_format = detect(rows.next().unwrap_or_default())?;
+        // Fall back to later rows, so that a malformed first row is reported like any other.
+        let is_accepted = |format: &Self| {
+            !layout.trusts_names() || (layout.tuning.is_some() && !matches!(format, Self::Text(_)))
+        };
+        Ok(first_format.or_else(|| rows.filter_map(|row| detect(row).ok()?).find(is_accepted)))
     }
 
     fn detect_in_row(row: &str, layout: TextLayout<'_>) -> Result<Option<Self>, String> {
+        if layout.text_column.is_some() {
+            return Ok(named_text_field(row, layout).map(|_| Self::NamedText));
+        }
         // Serde would deserialize an array as the fields of `TextFields`.
         if !layout.texts_only && !row.trim_start().starts_with('{') {
             return Ok(None);
@@ -144,6 +190,9 @@ impl RowFormat {
             Some(key) => (Self::Conversation(key), true),
             None if has("prompt") && has("completion") => (Self::Completion, is_list("prompt")),
             None if text_key_format.is_some() => return Ok(text_key_format),
+            None if is_list("input_ids") && !layout.trusts_names() => {
+                return Ok(Some(Self::Tokens));
+            }
             None => {
                 return match UNSUPPORTED_KEY_PAIRS
                     .into_iter()
@@ -166,8 +215,12 @@ impl RowFormat {
     }
 
     /// Describes how the rows are read, for the channel report.
-    pub(crate) fn description(self) -> String {
+    pub(crate) fn description(self, layout: TextLayout<'_>) -> String {
         match self {
+            Self::NamedText => {
+                format!("each `{}` is a separate text", layout.text_column.unwrap_or_default())
+            }
+            Self::Tokens => "each `input_ids` is a separate text".into(),
             Self::Text(key) => format!("each `{key}` is a separate text"),
             Self::Conversation(key) => format!("each `{key}` is a separate conversation"),
             Self::Completion => "each `prompt` with its `completion` is a separate text".into(),
@@ -178,8 +231,12 @@ impl RowFormat {
     pub(crate) fn ignored_keys(self, row: &str, layout: TextLayout<'_>) -> Vec<String> {
         // Check plain-text rows only when fine-tuning. Other text corpora are too large to parse
         // twice.
-        let keys = (layout.tuning.is_some() || !matches!(self, Self::Text(_)))
-            .then(|| serde_json::from_str::<RawFields<'_>>(row).ok());
+        let is_checked = match self {
+            Self::Text(_) => layout.tuning.is_some(),
+            Self::NamedText | Self::Tokens => false,
+            Self::Conversation(_) | Self::Completion => true,
+        };
+        let keys = is_checked.then(|| serde_json::from_str::<RawFields<'_>>(row).ok());
         let Some(keys) = keys.flatten() else { return Vec::new() };
 
         let is_used = |key: &str, value: &str| match (self, key) {
@@ -194,7 +251,7 @@ impl RowFormat {
                     || keys.get(data_key).is_some_and(|messages| messages.get().contains(value));
                 key == data_key || (value.starts_with('"') && is_repeated())
             }
-            (Self::Completion, _) => false,
+            (Self::Completion | Self::NamedText | Self::Tokens, _) => false,
         };
 
         let is_ignored = |key: &str, value: &str| {
@@ -212,10 +269,19 @@ impl RowFormat {
         row: &str,
         layout: TextLayout<'_>,
     ) -> Result<TextDocument, String> {
-        if let Self::Text(key) = self {
-            return text_field(row, key)
-                .map(TextDocument::from)
-                .ok_or_else(|| "has no text".into());
+        if row == OVERLONG_ROW {
+            return Err(format!(
+                "has more than {MAX_LINE_BYTES} bytes: divide it into shorter texts"
+            ));
+        }
+        let to_document = |text: Option<String>| {
+            text.map(TextDocument::from).ok_or_else(|| "has no text".to_owned())
+        };
+        match self {
+            Self::Text(key) => return to_document(text_field(row, key)),
+            Self::NamedText => return to_document(named_text_field(row, layout)),
+            Self::Tokens => return read_token_row(row, layout),
+            Self::Conversation(_) | Self::Completion => {}
         }
 
         let row = JsonRow::parse(row)?;
@@ -312,7 +378,7 @@ impl RowFormat {
             |index| !masked_messages.contains(&index),
             render,
         )?;
-        Ok(TextDocument { content, is_rendered: true, sequences, warnings })
+        Ok(TextDocument { is_rendered: true, sequences, warnings, ..content.into() })
     }
 }
 

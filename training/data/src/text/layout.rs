@@ -30,6 +30,11 @@ pub enum RenderScope {
 pub struct TextLayout<'a> {
     /// If set, any JSON other than lines with a `text` or `content` key is read as plain text.
     pub texts_only: bool,
+    /// If set, a folder's files are read whatever their split, in the format that their names
+    /// suggest.
+    pub reads_all_files: bool,
+    /// The key or column that holds each row's text. If `None`, the rows' format is detected.
+    pub text_column: Option<&'a str>,
     /// The tokens that wrap each document. If `None`, the tokenizer's end-of-text token separates
     /// documents.
     pub special_tokens: Option<SpecialTokens<'a>>,
@@ -39,6 +44,13 @@ pub struct TextLayout<'a> {
     pub render_key: &'a str,
     /// If `None`, conversations and completions are concatenated and windowed like plain text.
     pub tuning: Option<FineTuningOptions<'a>>,
+}
+
+impl TextLayout<'_> {
+    /// Returns whether a file's name decides if it holds rows, rather than its content.
+    pub(crate) fn trusts_names(&self) -> bool {
+        self.text_column.is_none() && (self.reads_all_files || self.texts_only)
+    }
 }
 
 /// The tokens that start and end a model's documents.
@@ -60,13 +72,27 @@ pub(crate) struct TextDocument {
     pub(crate) is_rendered: bool,
     /// The tokenized sequences of a fine-tuning example. Empty for plain text.
     pub(crate) sequences: Vec<TrainingSequence>,
+    /// The tokens of a document that is already tokenized. It has no content.
+    pub(crate) tokens: Vec<u32>,
     /// Warnings about parts of the row that the model will not learn.
     pub(crate) warnings: BTreeSet<&'static str>,
 }
 
 impl From<String> for TextDocument {
     fn from(content: String) -> Self {
-        Self { content, is_rendered: false, sequences: Vec::new(), warnings: BTreeSet::new() }
+        Self {
+            content,
+            is_rendered: false,
+            sequences: Vec::new(),
+            tokens: Vec::new(),
+            warnings: BTreeSet::new(),
+        }
+    }
+}
+
+impl TextDocument {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.content.is_empty() && self.tokens.is_empty() && self.sequences.is_empty()
     }
 }
 

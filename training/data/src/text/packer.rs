@@ -15,7 +15,8 @@ use crate::files::source::DataSource;
 use crate::findings::ChannelFindings;
 use crate::text::layout::{SpecialTokens, TextDocument, TextLayout};
 use crate::text::pack::{PackHeader, TokenWidth, TokenWriter};
-use crate::text::{self, DOCUMENT_SEPARATOR};
+use crate::text::token_rows::check_tokens;
+use crate::text::{self, DOCUMENT_SEPARATOR, FileFilter};
 use crate::tokenizer::{MAX_TOKENIZER_BYTES, TextTokenizer};
 
 /// Text is tokenized in batches of this size, to keep all CPUs busy.
@@ -66,6 +67,21 @@ pub struct PackReport {
 /// # Errors
 /// The error names the path and the problem. No partial file is left behind.
 pub fn pack(options: PackOptions<'_>) -> Result<PackReport, DataError> {
+    pack_with_layout(options, TextLayout::default())
+}
+
+/// Works like [`pack`] for source code, in which names such as `license.rs` have no special meaning.
+///
+/// # Errors
+/// See [`pack`].
+pub fn pack_sources(options: PackOptions<'_>) -> Result<PackReport, DataError> {
+    pack_with_layout(options, TextLayout { reads_all_files: true, ..TextLayout::default() })
+}
+
+fn pack_with_layout(
+    options: PackOptions<'_>,
+    layout: TextLayout<'_>,
+) -> Result<PackReport, DataError> {
     let PackOptions { inputs, output, tokenizer, extensions, allow_skipped, progress } = options;
     let tokenizer = match tokenizer {
         Some(path) => open_tokenizer(&path)?,
@@ -76,8 +92,13 @@ pub fn pack(options: PackOptions<'_>) -> Result<PackReport, DataError> {
     let mut findings = ChannelFindings::new(&target);
     let sources: Vec<DataSource<'_>> =
         inputs.iter().map(|path| DataSource::without_channel(path)).collect();
-    let mut files = text::collect_text_files(&sources, &extensions, &mut findings)?;
-    files.retain(|file| !is_same_file(&file.path, &output));
+    let filter = FileFilter {
+        extensions: &extensions,
+        is_output: &|path: &Path| is_same_file(path, &output),
+        reads_all_files: layout.reads_all_files,
+        allow_skipped,
+    };
+    let files = text::collect_text_files(&sources, &filter, &mut findings)?;
     let file_size = |path: &Path| std::fs::metadata(path).map_or(0, |metadata| metadata.len());
     let total_bytes = files.iter().map(|file| file_size(&file.path)).sum();
 
@@ -99,7 +120,7 @@ pub fn pack(options: PackOptions<'_>) -> Result<PackReport, DataError> {
     packer.is_in_memory = false;
     let mut processed_bytes = 0;
     for file in &files {
-        file.read(TextLayout::default(), &mut findings, &mut |text| packer.add(text))?;
+        file.read(layout, &mut findings, &mut |text| packer.add(text))?;
         processed_bytes += file_size(&file.path);
         progress(processed_bytes, total_bytes);
     }
@@ -236,7 +257,24 @@ impl<'a, W: Write> DocumentPacker<'a, W> {
         self.check_size()
     }
 
+    /// Adds a document that is already tokenized.
+    fn add_tokens(&mut self, tokens: &[u32]) -> Result<(), DataError> {
+        check_tokens(tokens, self.tokenizer).map_err(DataError::Mismatch)?;
+        self.flush_pending()?;
+        self.document_count += 1;
+
+        // A row that ends with the separator must not get a second one.
+        let separator = self.tokenizer.end_of_text().filter(|_| self.special_tokens.is_none());
+        let has_separator = separator.is_some() && tokens.last().copied() == separator;
+        let tokens = &tokens[..tokens.len() - usize::from(has_separator)];
+        self.write_document(tokens, true, self.document_count == 1 && !self.is_part)?;
+        self.check_size()
+    }
+
     pub(crate) fn add(&mut self, text: TextDocument) -> Result<(), DataError> {
+        if !text.tokens.is_empty() {
+            return self.add_tokens(&text.tokens);
+        }
         self.document_count += 1;
         self.bytes += text.content.len() as u64;
 
@@ -256,7 +294,7 @@ impl<'a, W: Write> DocumentPacker<'a, W> {
             || self.tokenizer.end_of_text().is_some()
             || self.special_tokens.is_some_and(|special_tokens| !special_tokens.ends.is_empty());
         if self.document_count > 1 && !has_end {
-            findings.warn("nothing separates the texts: the tokenizer has no known end token");
+            findings.warn(TextTokenizer::NO_SEPARATOR_WARNING);
         }
 
         self.flush_pending()?;

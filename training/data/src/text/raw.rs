@@ -28,7 +28,7 @@ use crate::findings::ChannelFindings;
 use crate::tokenizer::TextTokenizer;
 
 /// Starts every task key. Change it whenever the same files would give another result.
-const RESULT_FORMAT: &str = "cohort text part 1";
+const RESULT_FORMAT: &str = "cohort text part 2";
 const MAX_FILES_PER_PART: usize = 1_024;
 /// This many trailing bytes of a result usually hold its whole summary.
 const SUMMARY_READ_BYTES: u64 = 1 << 10;
@@ -102,7 +102,7 @@ pub fn needs_streaming(
 }
 
 fn is_compressed(files: &ShardReader, file: usize) -> bool {
-    files.has_extension(file, "gz") || files.has_extension(file, "zst")
+    ["gz", "zst", "zstd"].into_iter().any(|extension| files.has_extension(file, extension))
 }
 
 /// A streamed channel of raw text, and how to tokenize it.
@@ -117,13 +117,9 @@ pub(super) struct RawText<'a> {
 impl RawText<'_> {
     /// Tokenizes the parts that have no stored result yet, and returns all tokens.
     pub(super) fn open(&self, findings: &mut ChannelFindings) -> Result<TokenShards, DataError> {
-        let data_files = self.files.data_files(findings);
+        let data_files =
+            self.files.text_files(self.channel, self.layout.reads_all_files, findings)?;
         let is_optional = self.files.stream.is_optional();
-        // The in-memory loader accepts gaps, so an optional stream must first prove too large.
-        let numbering = match self.files.check_numbering(&data_files, findings) {
-            Err(error) if !is_optional => return Err(error),
-            result => result,
-        };
 
         let not_streamed = || DataError::NotStreamed { channel: self.channel.name.to_owned() };
         let results = match self.tokenize(&data_files) {
@@ -136,11 +132,9 @@ impl RawText<'_> {
         if is_optional && self.fits_in_memory(&shards, &summaries) {
             return Err(not_streamed());
         }
-        numbering?;
 
         let document_count = summaries.iter().map(|summary| summary.document_count).sum();
         summaries.into_iter().for_each(|summary| findings.merge(summary.findings));
-        self.warn_about_held_out_files(&data_files, findings);
         let source = self.channel.source();
         check_document_count(&source, findings, document_count, self.channel.allow_skipped)?;
         Ok(shards)
@@ -203,10 +197,20 @@ impl RawText<'_> {
 
     /// Hashes everything but the files that a result depends on.
     fn hash_settings(&self) -> blake3::Hasher {
-        let TextLayout { texts_only, special_tokens, render, render_key, tuning } = self.layout;
+        let TextLayout {
+            texts_only,
+            reads_all_files,
+            text_column,
+            special_tokens,
+            render,
+            render_key,
+            tuning,
+        } = self.layout;
         let settings = serde_json::json!([
             self.tokenizer.json(),
             texts_only,
+            reads_all_files,
+            text_column,
             special_tokens.map(|tokens| (tokens.start, tokens.ends)),
             render.map(|_| render_key),
             tuning.is_some(),
@@ -262,21 +266,6 @@ impl RawText<'_> {
         let accepts_files =
             oversized_bytes == 0 || (self.channel.allow_skipped && loadable_bytes > 0);
         accepts_files && loadable_bytes <= self.sizes.memory_limit
-    }
-
-    /// Warns about a Hugging Face repository that keeps all splits in one folder.
-    fn warn_about_held_out_files(&self, data_files: &[usize], findings: &mut ChannelFindings) {
-        if !self.channel.name.starts_with("train") {
-            return;
-        }
-        for path in data_files.iter().map(|file| self.files.stream.file_path(*file)) {
-            let name = path.file_name().unwrap_or_default().to_string_lossy();
-            if name.starts_with("test-0") || name.starts_with("validation-0") {
-                let warning =
-                    "these files are trained on, although they look like a held-out split";
-                findings.warn_at(warning, path.display().to_string());
-            }
-        }
     }
 }
 

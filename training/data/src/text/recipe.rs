@@ -14,7 +14,7 @@ use crate::files::limits::MAX_DOCUMENT_BYTES;
 use crate::files::source::DataSource;
 use crate::text::crates::find_crate_sources;
 use crate::text::pack::PackHeader;
-use crate::text::packer::{PackOptions, pack};
+use crate::text::packer::{PackOptions, pack_sources};
 
 /// The recipe file.
 #[derive(Debug, Deserialize)]
@@ -67,7 +67,7 @@ fn build_with_registry(
     let folder = recipe_path.parent().unwrap_or(Path::new("."));
     let lock = folder.join(&recipe.lock);
     let temp_path = path.with_extension(format!("{}.partial", std::process::id()));
-    let report = pack(PackOptions {
+    let report = pack_sources(PackOptions {
         inputs: find_crate_sources(&lock, registry, &recipe.crates)?,
         output: temp_path.clone(),
         tokenizer: None,
@@ -183,7 +183,7 @@ mod tests {
 
         let folder = tempfile::tempdir().expect("a folder");
         let lock = example.join("data").join(&recipe.lock);
-        let report = pack(PackOptions {
+        let report = pack_sources(PackOptions {
             inputs: find_crate_sources(&lock, None, &recipe.crates).expect("built, so unpacked"),
             output: folder.path().join("rust.pack"),
             tokenizer: None,

@@ -11,6 +11,7 @@ use super::DOCUMENT_SEPARATOR;
 use super::megatron::{self, IndexHeader};
 use super::pack::{self, PackHeader};
 use crate::error::DataError;
+use crate::files::dataset_files::is_metadata;
 use crate::files::limits::MAX_CHANNEL_BYTES;
 use crate::files::shard_reader::ShardReader;
 use crate::files::source::DataSource;
@@ -77,7 +78,7 @@ pub fn holds_token_shards(
 ) -> Result<bool, DataError> {
     let files = ShardReader::new(channel, stream);
     if !is_single_file {
-        // Jobs on a folder of text and shards have always read the text, so they keep doing that.
+        // The in-memory loader decides about a folder of both text and shards.
         return files.is_shard_folder(|_| 0);
     }
     if files.size(0) <= MAX_CHANNEL_BYTES {
@@ -98,16 +99,14 @@ impl TokenShards {
     /// Reads and checks the headers of a channel that is mostly shards. `tokenizer` is the job's.
     pub(super) fn open(
         files: ShardReader,
+        data_files: &[usize],
         tokenizer: &TextTokenizer,
         findings: &mut ChannelFindings,
     ) -> Result<Self, DataError> {
-        let data_files = files.data_files(findings);
-        files.check_numbering(&data_files, findings)?;
-
         let is_megatron = data_files.iter().any(|file| files.has_extension(*file, "idx"));
         let (infos, pack_header) = match is_megatron {
-            true => (files.inspect_megatron(&data_files)?, None),
-            false => files.inspect_packs(&data_files).map(|(infos, first)| (infos, Some(first)))?,
+            true => (files.inspect_megatron(data_files)?, None),
+            false => files.inspect_packs(data_files).map(|(infos, first)| (infos, Some(first)))?,
         };
         let separator = pack_header.as_ref().and_then(|header| match header.tokenizer.is_empty() {
             true => Some(DOCUMENT_SEPARATOR.into()),
@@ -163,7 +162,8 @@ impl ShardReader {
     /// `max_stray_bytes` limits the size of other files, given that of the shards.
     fn is_shard_folder(&self, max_stray_bytes: fn(u64) -> u64) -> Result<bool, DataError> {
         let mut candidates = self.data_files(&mut ChannelFindings::default());
-        candidates.retain(|file| self.size(*file) > 0);
+        candidates
+            .retain(|file| self.size(*file) > 0 && !is_metadata(&self.stream.file_path(*file)));
         let (named, unnamed): (Vec<_>, Vec<_>) =
             candidates.into_iter().partition(|file| self.has_shard_extension(*file));
 

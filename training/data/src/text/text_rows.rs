@@ -11,29 +11,59 @@ use table_reader::ParquetFile;
 
 use crate::error::DataError;
 use crate::findings::ChannelFindings;
-use crate::text::json_rows::{ROW_FORMAT_HINT, RowFormat, TEXT_KEYS, may_be_training_data};
+use crate::text::json_rows::{
+    CONVERSATION_KEYS, ROW_FORMAT_HINT, RowFormat, TEXT_COLUMN_HINT, TEXT_KEYS,
+    may_be_training_data, without_non_finite,
+};
 use crate::text::layout::{TextDocument, TextLayout};
+use crate::text::parquet_rows::ParquetRows;
 
 /// Rows parsed at once.
 const BATCH_ROWS: usize = 1024;
 /// Limits how many unused keys per file get their own warning.
 const MAX_KEY_WARNINGS: usize = 16;
+/// The columns that conversations, completions and tokenized rows are made of.
+#[rustfmt::skip]
+const ROW_COLUMNS: [&str; 14] = [
+    "messages", "conversations", "conversation", "prompt", "completion", "system", "tools",
+    "functions", "chat_template_kwargs", "input_ids", "attention_mask", "labels", "text", "content",
+];
 
 fn open_parquet(path: &Path) -> Result<ParquetFile, String> {
     let file = File::open(path).map_err(|e| corruption_message(&e))?;
     ParquetFile::new(file).map_err(|e| corruption_message(&e))
 }
 
-fn find_text_column(file: &ParquetFile) -> Result<usize, String> {
+fn column_names(file: &ParquetFile) -> Vec<&str> {
+    let fields = file.metadata.file_metadata().schema_descr().root_schema().get_fields();
+    fields.iter().map(|field| field.name()).collect()
+}
+
+/// Returns the position of the text among the leaf columns, and its name.
+fn find_text_column<'a>(
+    file: &ParquetFile,
+    layout: TextLayout<'a>,
+) -> Result<(usize, &'a str), String> {
+    let names: Vec<&'a str> = layout.text_column.map_or_else(|| TEXT_KEYS.to_vec(), |it| vec![it]);
     let columns = file.metadata.file_metadata().schema_descr().columns();
-    let column = TEXT_KEYS.iter().find_map(|name| {
-        columns.iter().position(|column| {
+    let column = names.iter().find_map(|name| {
+        let position = columns.iter().position(|column| {
             column.path().parts() == [*name]
                 && matches!(column.converted_type(), ConvertedType::UTF8 | ConvertedType::JSON)
-        })
+        });
+        Some((position?, *name))
     });
-    column
-        .ok_or_else(|| format!("has no column `text` or `content`: add one, or {ROW_FORMAT_HINT}"))
+
+    column.ok_or_else(|| {
+        let mut found = column_names(file);
+        found.truncate(8);
+        format!(
+            "has no column `{}` of strings (found `{:.200}`): {TEXT_COLUMN_HINT}, or \
+             {ROW_FORMAT_HINT}",
+            names.join("` or `"),
+            found.join("`, `")
+        )
+    })
 }
 
 pub(super) fn corruption_message(error: &dyn std::fmt::Display) -> String {
@@ -66,9 +96,10 @@ impl TextRowReader<'_> {
             }
 
             let texts = batch.par_iter().map(|(row_number, row)| {
+                let row = without_non_finite(row, layout);
                 (
                     *row_number,
-                    (row_format.read_row(row, layout), row_format.ignored_keys(row, layout)),
+                    (row_format.read_row(&row, layout), row_format.ignored_keys(&row, layout)),
                 )
             });
             for (row_number, (text, ignored_keys)) in texts.collect::<Vec<_>>() {
@@ -90,7 +121,7 @@ impl TextRowReader<'_> {
         }
     }
 
-    /// Reads a Parquet file that has a text column.
+    /// Reads a local Parquet file.
     pub(crate) fn read_parquet(&mut self, path: &Path) -> Result<(), DataError> {
         match open_parquet(path) {
             Ok(file) => {
@@ -103,33 +134,72 @@ impl TextRowReader<'_> {
         Ok(())
     }
 
-    /// Reads the text column. Returns `false` after recording that the file is unusable.
+    /// Reads the rows. Returns `false` after recording that the file is unusable.
     pub(super) fn read_parquet_rows(
         &mut self,
         file: &ParquetFile,
         batch_rows: usize,
     ) -> Result<bool, DataError> {
-        let column = match find_text_column(file) {
-            Ok(column) => column,
-            Err(reason) => {
-                self.findings.record_unusable_file(&reason, self.file_name);
-                return Ok(false);
-            }
-        };
-
-        if self.layout.tuning.is_some() {
-            let columns = file.metadata.file_metadata().schema_descr().columns();
-            let other_columns = columns.iter().enumerate().filter(|(index, _)| *index != column);
-            let names: BTreeSet<_> =
-                other_columns.filter_map(|(_, it)| it.path().parts().first()).collect();
-            for name in
-                names.into_iter().filter(|name| may_be_training_data(name)).take(MAX_KEY_WARNINGS)
-            {
-                let message =
-                    format!("the column `{name:.80}` is not used, so it is not trained on");
-                self.findings.warn_at(&message, self.file_name.into());
-            }
+        let has_structure = column_names(file).into_iter().any(|name| {
+            CONVERSATION_KEYS.contains(&name) || ["completion", "input_ids"].contains(&name)
+        });
+        if !has_structure || self.layout.trusts_names() || self.layout.text_column.is_some() {
+            return self.read_text_column(file, batch_rows);
         }
+
+        let mut reader = ParquetRows::new(file, &ROW_COLUMNS);
+        let mut rows = match reader.read(batch_rows) {
+            Ok(rows) if rows.is_empty() => return Ok(true),
+            Ok(rows) => rows,
+            Err(error) => return self.reject_file(&corruption_message(&error)),
+        };
+        let row_format = match RowFormat::detect(rows.iter().map(String::as_str), self.layout) {
+            Ok(None | Some(RowFormat::Text(_))) => return self.read_text_column(file, batch_rows),
+            Ok(Some(row_format)) => row_format,
+            Err(reason) => return self.reject_file(&reason),
+        };
+        self.warn_about_unused_columns(file, &ROW_COLUMNS);
+
+        let mut first_number = 1u64;
+        while !rows.is_empty() {
+            let numbered_rows = (first_number..).zip(rows.iter().map(String::as_str));
+            self.read_json(numbered_rows, "row", row_format)?;
+            first_number += rows.len() as u64;
+            rows = match reader.read(batch_rows) {
+                Ok(rows) => rows,
+                Err(error) => return self.reject_file(&corruption_message(&error)),
+            };
+        }
+        Ok(true)
+    }
+
+    fn reject_file(&mut self, reason: &str) -> Result<bool, DataError> {
+        self.findings.record_unusable_file(reason, self.file_name);
+        Ok(false)
+    }
+
+    fn warn_about_unused_columns(&mut self, file: &ParquetFile, used_names: &[&str]) {
+        if self.layout.tuning.is_none() || self.layout.text_column.is_some() {
+            return;
+        }
+        let mut names = column_names(file);
+        names.retain(|name| !used_names.contains(name) && may_be_training_data(name));
+        for name in names.into_iter().take(MAX_KEY_WARNINGS) {
+            let message = format!("the column `{name:.80}` is not used, so it is not trained on");
+            self.findings.warn_at(&message, self.file_name.into());
+        }
+    }
+
+    fn read_text_column(
+        &mut self,
+        file: &ParquetFile,
+        batch_rows: usize,
+    ) -> Result<bool, DataError> {
+        let (column, name) = match find_text_column(file, self.layout) {
+            Ok(column) => column,
+            Err(reason) => return self.reject_file(&reason),
+        };
+        self.warn_about_unused_columns(file, &[name]);
 
         let mut column = file.column(column);
         let mut row_numbers = 1u64..;
@@ -162,7 +232,7 @@ impl TextRowReader<'_> {
         let location = || format!("{} {location}", self.file_name);
         match text {
             Err(reason) => self.findings.record_unusable_sample(&reason, location()),
-            Ok(text) if text.content.is_empty() => {
+            Ok(text) if text.is_empty() => {
                 self.findings.record_skipped_file("an empty text", location())
             }
             // In byte-level data, the zero byte separates documents.

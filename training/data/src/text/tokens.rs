@@ -32,6 +32,7 @@ use crate::text::pack::{BYTE_VOCABULARY, MAGIC, PackHeader, TokenWidth, TokenWri
 use crate::text::packer::DocumentPacker;
 use crate::text::raw::{RawText, TextSizes};
 use crate::text::shards::{MEGATRON_HINT, TokenShards};
+use crate::text::token_rows::NO_TOKENIZER_ERROR;
 use crate::text::token_stream::TokenStream;
 use crate::text::{self, DOCUMENT_SEPARATOR};
 use crate::tokenizer::TextTokenizer;
@@ -224,7 +225,8 @@ fn open_stream(
         return RawText { channel, files: &files, tokenizer, layout, sizes }.open(findings);
     }
 
-    let shards = TokenShards::open(files, tokenizer, findings)?;
+    let data_files = files.text_files(channel, layout.reads_all_files, findings)?;
+    let shards = TokenShards::open(files, &data_files, tokenizer, findings)?;
     if layout.special_tokens.is_some() {
         findings.warn(
             "streamed tokens get no start or end tokens, and are not checked for tokens that the \
@@ -323,7 +325,7 @@ fn add_special_tokens_to_pack(
     findings: &mut ChannelFindings,
 ) -> Result<TokenSequence, DataError> {
     // Return a pack from a different tokenizer unchanged. The caller rejects it later.
-    if tokenizer.json().map(str::as_bytes) != Some(pack.tokenizer.as_slice()) {
+    if !tokenizer.encodes_like(&pack.tokenizer) {
         return Ok(pack);
     }
 
@@ -359,11 +361,14 @@ fn read_byte_tokens(
 ) -> Result<TokenSequence, DataError> {
     let mut bytes = Vec::new();
     let mut document_count = 0;
-    for file in text::collect_text_files(&[*source], &[], findings)? {
+    for file in text::collect_channel_files(source, layout, allow_skipped, findings)? {
         file.read(layout, findings, &mut |text| {
-            let Some(TextDocument { content: text, .. }) = examples.add_if_example(text)? else {
+            let Some(TextDocument { content: text, tokens, .. }) = examples.add_if_example(text)? else {
                 return Ok(());
             };
+            if !tokens.is_empty() {
+                return Err(source.malformed(NO_TOKENIZER_ERROR));
+            }
             document_count += 1;
             if bytes.is_empty() {
                 bytes = text.into_bytes();
@@ -422,7 +427,7 @@ fn tokenize_documents(
         layout.special_tokens,
         TokenWriter::new(Vec::new(), vocabulary),
     );
-    for file in text::collect_text_files(&[*source], &[], findings)? {
+    for file in text::collect_channel_files(source, layout, allow_skipped, findings)? {
         file.read(layout, findings, &mut |text| {
             examples.add_if_example(text)?.map_or(Ok(()), |text| packer.add(text))
         })?;

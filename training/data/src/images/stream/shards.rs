@@ -53,7 +53,6 @@ pub(super) fn open(
     mut labels: LabelTable,
     findings: &mut ChannelFindings,
 ) -> Result<CatalogSummary, DataError> {
-    reader.check_numbering(files, findings)?;
     warn_about_gap(&reader, files, findings);
 
     let key = |file: &usize| format!("{INDEX_FORMAT} {}", reader.stream.cache_key(*file));

@@ -3,6 +3,7 @@
 use std::io::{self, BufRead, Read};
 
 use crate::files::limits::MAX_LINE_BYTES;
+use crate::text::json_rows::OVERLONG_ROW;
 
 /// How far to look for a space, and then how much further for a line feed.
 const SEARCH_BYTES: usize = 16 << 10;
@@ -34,11 +35,17 @@ impl Boundary {
     }
 }
 
+/// A line that is too long for memory is replaced, so that it costs only itself.
 fn read_rest_of_line(reader: &mut impl BufRead, block: &mut Vec<u8>) -> io::Result<()> {
-    if reader.by_ref().take(MAX_LINE_BYTES as u64).read_until(b'\n', block)? == MAX_LINE_BYTES {
-        let problem =
-            format!("a line has more than {MAX_LINE_BYTES} bytes: write one text per line");
-        return Err(io::Error::other(problem));
+    let length = reader.by_ref().take(MAX_LINE_BYTES as u64).read_until(b'\n', block)?;
+    if length == MAX_LINE_BYTES && block.last() != Some(&b'\n') {
+        reader.skip_until(b'\n')?;
+        let earlier_bytes = &block[..block.len() - length];
+        let line_start =
+            earlier_bytes.iter().rposition(|byte| *byte == b'\n').map_or(0, |it| it + 1);
+        block.truncate(line_start);
+        block.extend_from_slice(OVERLONG_ROW.as_bytes());
+        block.push(b'\n');
     }
     Ok(())
 }

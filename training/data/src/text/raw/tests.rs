@@ -8,6 +8,7 @@ use parquet::schema::parser::parse_message_type;
 use serde_json::json;
 
 use super::*;
+use crate::files::limits::MAX_LINE_BYTES;
 use crate::testing::{TestFolder, gzip};
 use crate::{
     Dataset, InMemoryFiles, SpecialTokens, StreamedFile, byte_level_json, open_text, open_tokens,
@@ -137,7 +138,8 @@ fn errors_name_the_bad_file() {
         ("a-2-of-3.txt", b"text".into(), "`a-1-of-3.txt`: this shard is missing"),
     ];
     for (name, content, expected) in cases {
-        let stream = InMemoryFiles::shared([("a-0-of-3.txt", b"text".to_vec()), (name, content)]);
+        let first_name = if name.contains("-of-") { "a-0-of-3.txt" } else { "a.txt" };
+        let stream = InMemoryFiles::shared([(first_name, b"text".to_vec()), (name, content)]);
         let error = stream_bytes(&stream).unwrap_err().to_string();
         assert!(error.contains(expected), "{error}");
     }
@@ -152,6 +154,19 @@ fn a_truncated_compressed_file_is_never_accepted() {
             assert!(stream_bytes(&stream).is_err(), "{length}");
         }
     }
+}
+
+#[test]
+fn an_overlong_row_costs_only_itself() {
+    let rows = "{\"text\": \"short\"}\n".repeat(200);
+    let long_row = format!("{{\"text\": \"{}\"}}\n", "a".repeat(MAX_LINE_BYTES + (5 << 20)));
+    let count_tokens = |content: String| {
+        let stream = InMemoryFiles::shared([("a.jsonl", content.into_bytes())]);
+        let channel =
+            Channel { stream: Some(&stream), ..Channel::new("train", Path::new("corpus")) };
+        open_tokens(&channel, 1, 256).unwrap().report().tokens
+    };
+    assert_eq!(count_tokens(long_row + rows.as_str()), count_tokens(rows));
 }
 
 #[test]

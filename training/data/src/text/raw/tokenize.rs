@@ -10,10 +10,11 @@ use table_reader::{DecodedContent, ParquetFile, TableSource, Utf8Reader, decode}
 use super::blocks::Boundary;
 use super::{FileSlice, PartSummary, RawText};
 use crate::error::DataError;
+use crate::files::dataset_files::is_named_like_corpus;
 use crate::files::range_reader::{RangeReader, StreamedChunks};
 use crate::files::source::{DataSource, detect_archive, has_extension};
 use crate::findings::ChannelFindings;
-use crate::text::json_rows::{ROW_FORMAT_HINT, RowFormat};
+use crate::text::json_rows::{ROW_FORMAT_HINT, RowFormat, TEXT_COLUMN_HINT, resembles_object};
 use crate::text::layout::{TextDocument, TextLayout};
 use crate::text::loss_masking::FineTuningOptions;
 use crate::text::pack::TokenWriter;
@@ -26,7 +27,6 @@ use crate::text::{FORMAT_DETECTION_ROWS, TextFile};
 const HEAD_BYTES: u64 = 64 << 10;
 /// Few rows are decoded at once, since each may be a book.
 const PARQUET_BATCH_ROWS: usize = 32;
-const JSON_EXTENSIONS: [&str; 3] = ["json", "jsonl", "ndjson"];
 
 type TextReader = Box<dyn BufRead + Send>;
 
@@ -80,8 +80,7 @@ pub(super) fn tokenize_part(
         let file = TextFile {
             name: path.display().to_string(),
             // A shard that is not text is damaged, and must not just be listed as skipped.
-            is_explicit_input: has_extension(&path, &JSON_EXTENSIONS)
-                || has_extension(&path, &["txt"]),
+            expects_text: is_named_like_corpus(&path),
             path,
         };
         let mut tokenizer = SliceTokenizer {
@@ -191,6 +190,9 @@ impl<W: Write> SliceTokenizer<'_, '_, W> {
             }
         };
 
+        let sample = encoding.decode(sample).0.into_owned();
+        self.file.check_not_table(&sample, self.layout).map_err(FileError::Unusable)?;
+
         let mut reader: TextReader = Box::new(BufReader::new(Cursor::new(head).chain(reader)));
         if !encoding.is_ascii_compatible() {
             findings.note_file(&format!("read as {}", encoding.name()), name);
@@ -198,10 +200,16 @@ impl<W: Write> SliceTokenizer<'_, '_, W> {
         }
 
         let mut row_format = None;
-        if has_extension(&self.file.path, &JSON_EXTENSIONS) {
-            let first_lines = Boundary::Line.read_block(&mut reader, HEAD_BYTES)?;
+        let starts_with_long_row =
+            !self.layout.trusts_names() && !sample.contains('\n') && resembles_object(&sample);
+        if starts_with_long_row || self.file.holds_rows(&sample, self.layout) {
+            let mut first_lines = Boundary::Line.read_block(&mut reader, HEAD_BYTES)?;
+            if self.detect_row_format(&first_lines).is_err() {
+                // One long and unusable row may fill the first block.
+                first_lines.extend(Boundary::Line.read_block(&mut reader, HEAD_BYTES)?);
+            }
             let format = self.detect_row_format(&first_lines).map_err(FileError::Unusable)?;
-            findings.note_file(&format.description(), name);
+            findings.note_file(&format.description(self.layout), name);
             row_format = Some(format);
             reader = Box::new(Cursor::new(first_lines).chain(reader));
         }
@@ -216,8 +224,8 @@ impl<W: Write> SliceTokenizer<'_, '_, W> {
         let rows = text.trim_start_matches('\u{feff}').lines().filter(|it| !it.trim().is_empty());
         RowFormat::detect(rows.take(FORMAT_DETECTION_ROWS), self.layout)?.ok_or_else(|| {
             format!(
-                "its first line is not a row in a known format: {ROW_FORMAT_HINT}, or rename it to \
-                 .txt to train on it as plain text"
+                "its first line is not a row in a known format: {TEXT_COLUMN_HINT}, \
+                 {ROW_FORMAT_HINT}, or rename it to .txt to train on it as plain text"
             )
         })
     }
@@ -242,7 +250,7 @@ impl<W: Write> SliceTokenizer<'_, '_, W> {
             let block = boundary.read_block(&mut reader, self.text.sizes.block_bytes)?;
             let block_start = offset;
             offset += block.len() as u64;
-            let content = self.decode_block(block, block_start)?;
+            let content = Self::decode_block(block, block_start)?;
 
             if let Some(row_format) = row_format {
                 let lines = content.lines().zip(&mut line_numbers);
@@ -270,20 +278,17 @@ impl<W: Write> SliceTokenizer<'_, '_, W> {
         if offset == 0 {
             return Ok(0);
         }
-        let rest = boundary.read_block(&mut self.open_range(offset..u64::MAX), 0)?;
-        Ok(offset + rest.len() as u64)
+        let mut rest = self.open_range(offset..u64::MAX);
+        let length = match boundary {
+            Boundary::Line => rest.skip_until(b'\n')?,
+            Boundary::Word => boundary.read_block(&mut rest, 0)?.len(),
+        };
+        Ok(offset + length as u64)
     }
 
-    fn decode_block(&mut self, block: Vec<u8>, offset: u64) -> Result<String, FileError> {
+    fn decode_block(block: Vec<u8>, offset: u64) -> Result<String, FileError> {
         let problem = match decode(block) {
-            DecodedContent::Text(text, encoding) if encoding.is_ascii_compatible() => {
-                if encoding != UTF_8 {
-                    let note = format!("blocks read as {}", encoding.name());
-                    let location = self.describe_start("byte", offset);
-                    self.summary.findings.note_file(&note, &location);
-                }
-                return Ok(text);
-            }
+            DecodedContent::Text(text, encoding) if encoding == UTF_8 => return Ok(text),
             DecodedContent::Damaged(reason) => reason,
             _ => "NUL bytes or other binary data".to_owned(),
         };

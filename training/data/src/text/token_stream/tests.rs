@@ -113,10 +113,13 @@ fn only_data_that_cannot_be_loaded_are_streamed_automatically() {
 }
 
 #[test]
-fn a_stray_file_among_packs_is_an_error_only_if_the_job_asks_for_streaming() {
+fn a_stray_file_among_packs_is_an_error() {
     let files: &Files<'_> = &[("a.pack", &pack(&[7; 1_000])), ("notes.txt", b"packed today")];
     assert!(!needs_streaming("train", &in_memory(files), false).unwrap());
     assert!(open(files, 1).unwrap_err().contains("`notes.txt`: is not a pack"));
+    let folder = TestFolder::with_files(files);
+    let error = open_tokens(&Channel::new("train", &folder.path("")), 1, 256).unwrap_err();
+    assert!(error.to_string().contains("but also `notes.txt`"), "{error}");
 
     // A large tokenizer does not make the pack's source look like a stray file.
     let pack = pack_with_tokenizer(b"source", &[b' '; 1_000]);
@@ -163,8 +166,8 @@ fn errors_name_the_bad_shard() {
         assert!(error.contains(expected), "{error}");
     }
 
-    let dataset = open(&[("p-0-of-3", good), ("p-1-of-3", good)], 1).unwrap();
-    assert_eq!(dataset.report().warnings, ["found only 2 of the shards `p-*-of-3`"]);
+    let error = open(&[("p-0-of-3", good), ("p-1-of-3", good)], 1).unwrap_err();
+    assert!(error.contains("`p-2-of-3`: this shard is missing"), "{error}");
 
     let dataset = open(&[("a.bin", &[1, 0, 0, 1]), ("a.idx", index)], 1).unwrap();
     let error = dataset.microbatch(&[0], None).unwrap_err().to_string();

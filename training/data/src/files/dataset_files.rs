@@ -1,0 +1,214 @@
+//! Decides which files of a folder are a dataset's data. The decision depends only on names and
+//! sizes, so it is the same for data that are loaded, streamed or packed.
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeSet, HashMap, HashSet};
+use std::path::{Path, PathBuf};
+
+use super::numbering::record_missing_shards;
+use super::source::{DataSource, has_extension};
+use super::splits::DatasetSplit;
+use super::walk::is_hidden;
+use crate::error::DataError;
+use crate::findings::ChannelFindings;
+
+/// The stems of files that describe a dataset, whatever their extension.
+const DESCRIPTION_NAMES: [&str; 7] =
+    ["readme", "license", "licence", "_success", "_metadata", "_common_metadata", "sha256sums"];
+/// The stems of a tokenizer's files, and of those that Hugging Face's `datasets` writes.
+const COMPANION_NAMES: [&str; 9] = [
+    "tokenizer",
+    "tokenizer_config",
+    "special_tokens_map",
+    "added_tokens",
+    "vocab",
+    "merges",
+    "dataset_info",
+    "dataset_infos",
+    "dataset_dict",
+];
+const MARKER_EXTENSIONS: [&str; 4] = ["crc", "done", "md5", "sha256"];
+/// The extensions of files that hold tokens.
+pub(crate) const SHARD_EXTENSIONS: [&str; 3] = ["pack", "bin", "idx"];
+/// The extensions of files that hold a corpus, whether or not it can be read.
+const CORPUS_EXTENSIONS: [&str; 16] = [
+    "txt", "raw", "tokens", "json", "jsonl", "ndjson", "csv", "tsv", "parquet", "pq", "arrow",
+    "avro", "tar", "tgz", "lz4", "br",
+];
+
+/// A file in a dataset's folder.
+#[derive(Debug)]
+pub(crate) struct ListedFile {
+    /// The path within the folder.
+    pub(crate) path: PathBuf,
+    pub(crate) bytes: u64,
+}
+
+/// Returns whether a file's name says that it holds text or rows.
+pub(crate) fn is_named_like_corpus(path: &Path) -> bool {
+    has_extension(path, &CORPUS_EXTENSIONS)
+}
+
+/// Returns whether a file only describes the data, marks them as complete, or was derived from them.
+pub(crate) fn is_metadata(path: &Path) -> bool {
+    let stem = path.file_stem().unwrap_or_default().to_string_lossy().to_lowercase();
+    let is_prose = path.extension().is_none() || has_extension(path, &["md"]);
+    let has_prefix = |prefixes: &[&str]| prefixes.iter().any(|prefix| stem.starts_with(*prefix));
+
+    let is_description = DESCRIPTION_NAMES.contains(&stem.as_str())
+        || stem.ends_with(".recipe")
+        || (is_prose && has_prefix(&["readme", "license-", "_committed_", "_started_"]));
+    let is_companion = COMPANION_NAMES.contains(&stem.as_str())
+        && has_extension(path, &["json", "txt", "model", "bpe"]);
+    let is_marker = has_extension(path, &MARKER_EXTENSIONS);
+    !has_extension(path, &SHARD_EXTENSIONS)
+        && (is_description || is_companion || is_marker || is_megatron_cache(path))
+}
+
+/// Megatron keeps its sample order in `NAME/cache/GPTDataset_indices/`, or next to the tokens.
+fn is_megatron_cache(path: &Path) -> bool {
+    let name = path.to_string_lossy();
+    name.contains("Dataset_indices/")
+        || (name.contains("cache/") && name.contains("Dataset-"))
+        || (name.contains("_indexmap_") && name.ends_with(".npy"))
+}
+
+/// Returns the positions of the files that a text channel reads, and records the others in
+/// `findings`. A source without a channel gets the training split.
+///
+/// # Errors
+/// Fails if the channel's split is unclear, or if a numbered shard is missing.
+pub(crate) fn select_text_files(
+    source: &DataSource<'_>,
+    files: &[ListedFile],
+    allow_skipped: bool,
+    findings: &mut ChannelFindings,
+) -> Result<Vec<usize>, DataError> {
+    let mut selected = Vec::new();
+    for (position, ListedFile { path, .. }) in files.iter().enumerate() {
+        if path.ancestors().any(is_hidden) {
+            findings.record_skipped_file("hidden", path.display().to_string());
+        } else if is_metadata(path) {
+            findings.record_skipped_file("not data", path.display().to_string());
+        } else {
+            selected.push(position);
+        }
+    }
+
+    let mut selected = retain_split(source, files, selected, findings)?;
+    skip_merged_parts(files, &mut selected, findings);
+    record_missing_shards(selected.iter().map(|file| &files[*file].path), &[], findings);
+    findings.check_skipped(source, 0, allow_skipped)?;
+    Ok(selected)
+}
+
+/// Returns the splits that the components of `path` name, outermost first, each with the folder
+/// that holds the component. Source code such as `train.py` belongs to no split.
+fn named_splits(path: &Path) -> Vec<(&Path, DatasetSplit)> {
+    let may_be_split = path.extension().is_none()
+        || is_named_like_corpus(path)
+        || has_extension(path, &SHARD_EXTENSIONS)
+        || has_extension(path, &["train", "valid", "dev", "test", "xz", "bz2", "zip", "7z"]);
+    let mut splits = Vec::new();
+    for component in path.ancestors().filter(|_| may_be_split) {
+        let split = component.file_name().and_then(|it| DatasetSplit::from_name(it.to_str()?));
+        splits.extend(component.parent().zip(split));
+    }
+    splits.reverse();
+    splits
+}
+
+/// Keeps the channel's split, if a folder at any depth holds several.
+fn retain_split(
+    source: &DataSource<'_>,
+    files: &[ListedFile],
+    candidates: Vec<usize>,
+    findings: &mut ChannelFindings,
+) -> Result<Vec<usize>, DataError> {
+    let mut splits_by_folder = HashMap::<&Path, BTreeSet<DatasetSplit>>::new();
+    for (folder, split) in candidates.iter().flat_map(|file| named_splits(&files[*file].path)) {
+        splits_by_folder.entry(folder).or_default().insert(split);
+    }
+    splits_by_folder.retain(|_, splits| splits.len() > 1);
+    if splits_by_folder.is_empty() {
+        return Ok(candidates);
+    }
+
+    let channel = source.channel.unwrap_or("train");
+    let exists = |split: &DatasetSplit| splits_by_folder.values().any(|it| it.contains(split));
+    let wanted_split = DatasetSplit::preferred_for(channel).into_iter().find(exists);
+    let advice = match source.channel {
+        Some(_) => "or set hyperparameters.data_files = \"all\" to read every file",
+        None => "or name the files to pack",
+    };
+
+    let mut selected = Vec::new();
+    for file in candidates {
+        let path = &files[file].path;
+        let splits = named_splits(path);
+        let deciding = splits.iter().find(|it| splits_by_folder.contains_key(it.0));
+        let split = deciding.or(splits.last()).map(|it| it.1);
+        if split.is_some() && split == wanted_split {
+            selected.push(file);
+        } else if split.is_some() {
+            findings
+                .record_skipped_file("another split of the dataset", path.display().to_string());
+        } else if is_named_like_corpus(path) || has_extension(path, &SHARD_EXTENSIONS) {
+            return Err(source.malformed(format!(
+                "holds several splits, but `{}` is in none of them: move it elsewhere, put its \
+                 split into its name, {advice}",
+                path.display()
+            )));
+        } else {
+            findings.record_skipped_file("in no split of the dataset", path.display().to_string());
+        }
+    }
+
+    if selected.is_empty() {
+        return Err(source.malformed(format!(
+            "has no split for `{channel}`{}; give the folder of one split, {advice}",
+            findings.format_skipped()
+        )));
+    }
+    Ok(selected)
+}
+
+/// Megatron's `--partitions` merges `NAME_0_text_document` and so on into `NAME_text_document`, and
+/// leaves the parts next to it.
+fn skip_merged_parts(
+    files: &[ListedFile],
+    selected: &mut Vec<usize>,
+    findings: &mut ChannelFindings,
+) {
+    let token_files = selected.iter().map(|file| &files[*file]);
+    let token_files = Vec::from_iter(token_files.filter(|it| has_extension(&it.path, &["bin"])));
+
+    let mut parts_by_whole = HashMap::<PathBuf, Vec<&ListedFile>>::new();
+    for file in token_files.iter().copied() {
+        let name = file.path.file_stem().unwrap_or_default().to_string_lossy();
+        let words = Vec::from_iter(name.split('_'));
+        for position in (1..words.len()).filter(|it| words[*it].parse::<u32>().is_ok()) {
+            let stem = [&words[..position], &words[position + 1..]].concat().join("_");
+            let whole = file.path.with_file_name(format!("{stem}.bin"));
+            parts_by_whole.entry(whole).or_default().push(file);
+        }
+    }
+
+    let mut merged_parts = HashSet::<PathBuf>::new();
+    for whole in token_files {
+        if let Some(parts) = parts_by_whole.get(&whole.path)
+            && parts.len() > 1
+            && parts.iter().map(|part| part.bytes).sum::<u64>() == whole.bytes
+        {
+            merged_parts.extend(parts.iter().map(|part| part.path.clone()));
+            merged_parts.extend(parts.iter().map(|part| part.path.with_extension("idx")));
+        }
+    }
+
+    for file in selected.extract_if(.., |file| merged_parts.contains(&files[*file].path)) {
+        let name = files[file].path.display().to_string();
+        findings.record_skipped_file("a part that was merged into another file", name);
+    }
+}
