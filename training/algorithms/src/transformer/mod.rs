@@ -193,8 +193,13 @@ impl Algorithm for Transformer {
             SpecialTokens { start: parameters.prompt_start_token(), ends: &parameters.end_tokens };
         let token_names = parameters.special_token_names(&tokenizer);
         let render_key = serde_json::json!([parameters.chat_template, token_names]).to_string();
+        // A stored job without `data_files` began with all files, and must resume on them.
+        let data_files = read_hyperparameter::<Option<String>>(spec, "data_files")?;
+        let text_column = read_hyperparameter::<Option<String>>(spec, "text_column")?;
         let layout = TextLayout {
             texts_only: joins_plain_text,
+            reads_all_files: data_files.as_deref() != Some("dataset"),
+            text_column: text_column.as_deref().filter(|name| !name.is_empty()),
             special_tokens: uses_special_tokens.then_some(special_tokens),
             render: render.as_ref().map(|render| render as ChatRenderer<'_>),
             render_key: &render_key,

@@ -72,6 +72,13 @@ pub(super) fn schema() -> AlgorithmSchema {
              tokenizer, else a usual one such as <|endoftext|>.",
         ),
         choice(
+            "data_files",
+            &["dataset", "all"],
+            "dataset: a folder's data files of the channel's split, with rows recognised by their \
+             content; all: the files of all splits, in the format that their names suggest.",
+        ),
+        text("text_column", "", "Key or column that holds each row's text; empty: detected."),
+        choice(
             "text_layout",
             &["model", "joined"],
             "model: texts begin and end as the model expects, and its chat template renders \
