@@ -15,18 +15,11 @@ use api::spec::command::{COLD_VARIABLE, CommandSpec, HANG_MIN_VARIABLE};
 use serde_json::{Value, json};
 
 pub use self::copies::further_copy;
+use crate::full_name;
+use crate::hub_tokens::is_secret_variable;
 use crate::records::Records;
 use crate::retention::{checkpoint_policy, oldest_open_generation};
 use crate::store_move::StoreBase;
-use crate::{full_name, hub_tokens};
-
-/// Environment variables with these name suffixes are treated as secrets and left out of a
-/// description.
-const SECRET_SUFFIXES: [&str; 5] = ["ACCESS_KEY", "API_KEY", "PASSWORD", "SECRET", "SECRET_KEY"];
-/// These suffixes also occur in ordinary settings such as `PAD_TOKEN`, so they indicate a secret
-/// only if the value is long.
-const AMBIGUOUS_SUFFIXES: [&str; 2] = ["KEY", "TOKEN"];
-const MIN_SECRET_CHARS: usize = 16;
 
 /// The job settings that determine the result, as JSON pointers. Datasets are compared by digest.
 const JOB_SETTINGS: [&str; 7] = [
@@ -139,19 +132,6 @@ pub(crate) fn set_spec_name(spec: &mut WorkloadSpec, name: &Name) {
 pub fn keeps_old_checkpoints(spec: &WorkloadSpec) -> bool {
     let policy = checkpoint_policy(spec);
     policy.keep_best.is_some() || policy.keep_every_steps > 0
-}
-
-fn is_secret_variable(name: &str, value: &str) -> bool {
-    let name = name.to_uppercase();
-    let ends_with_any = |suffixes: &[&str]| suffixes.iter().any(|suffix| name.ends_with(suffix));
-    // Detect URLs of the form `scheme://user:password@host`.
-    let authority = value.split_once("://").and_then(|(_, rest)| rest.split('/').next());
-    let user_info = authority.and_then(|authority| authority.rsplit_once('@'));
-
-    hub_tokens::TOKEN_VARIABLES.contains(&name.as_str())
-        || ends_with_any(&SECRET_SUFFIXES)
-        || (ends_with_any(&AMBIGUOUS_SUFFIXES) && value.len() >= MIN_SECRET_CHARS)
-        || user_info.is_some_and(|(user, _)| user.contains(':'))
 }
 
 /// Removes the secrets, and returns their names. Encrypted secrets are removed too, because another
