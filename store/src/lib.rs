@@ -33,6 +33,7 @@ mod publish;
 pub mod repository;
 mod retry_after;
 mod s3;
+pub mod secrets;
 mod storage_class;
 mod store;
 mod streams;

@@ -53,7 +53,7 @@ pub use host::network::nccl_environment;
 pub use host::procfs;
 pub use host::resources::detect_local_resources;
 pub use model_server::{MODEL_SERVER_FILE, parse_model_server};
-pub use provenance::code::{IGNORE_FILE, may_be_secret, source_files};
+pub use provenance::code::{IGNORE_FILE, source_files};
 pub use tasks::app::has_issued_keys;
 pub use tasks::program::standalone::StandaloneWorkspace;
 pub use tenant::built_in::confine;

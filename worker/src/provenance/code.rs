@@ -1,18 +1,17 @@
 //! Selects the source files in a folder for a code snapshot. A program that runs from its original
 //! folder needs no copy, but the snapshot lets it be rerun later.
 
-use std::fs::{self, Metadata};
-use std::os::unix::fs::MetadataExt;
+use std::fs;
 use std::path::{Path, PathBuf};
 
 use api::spec::command::CommandSpec;
 use ignore::{DirEntry, Walk, WalkBuilder};
 use store::FileTree;
+use store::secrets::{CODE_EXTENSIONS, SECRET_SUBSTRINGS, SECRET_WORDS, may_be_secret};
 
 /// The file with patterns to exclude. A `!` pattern re-includes files that `.gitignore` excludes.
 pub const IGNORE_FILE: &str = ".clusterignore";
 
-const CODE_EXTENSIONS: [&str; 6] = ["py", "sh", "r", "jl", "lua", "sql"];
 const CONFIG_EXTENSIONS: [&str; 7] = ["toml", "yaml", "yml", "cfg", "ini", "gin", "lock"];
 /// Data and results use these extensions too. Such a file is included only if the first component
 /// of its path contains one of `CONFIG_WORDS`.
@@ -29,26 +28,6 @@ const CONFIG_WORDS: [&str; 10] = [
     "requirements",
     "settings",
 ];
-/// A path that contains one of these substrings may hold secrets.
-const SECRET_SUBSTRINGS: [&str; 3] = ["secret", "credential", "cluster.toml"];
-/// A file whose name has one of these words may hold secrets, unless it is code.
-const SECRET_WORDS: [&str; 9] =
-    ["apikey", "key", "keys", "p12", "password", "passwords", "pem", "pfx", "token"];
-/// Files in which common tools keep passwords.
-const SECRET_FILES: [&str; 8] = [
-    ".envrc",
-    ".netrc",
-    ".npmrc",
-    ".pgpass",
-    ".pypirc",
-    ".s3cfg",
-    ".docker/config.json",
-    ".kube/config",
-];
-/// Tables, whose names often have words such as `key` and `token`.
-const TABLE_EXTENSIONS: [&str; 3] = ["csv", "jsonl", "tsv"];
-/// The binary formats that hold keys.
-const KEY_STORE_EXTENSIONS: [&str; 2] = ["p12", "pfx"];
 /// A larger file, or a folder with more entries, is treated as data.
 const MAX_FILE_BYTES: u64 = 1 << 20;
 const MAX_FOLDER_ENTRIES: usize = 1_000;
@@ -140,44 +119,6 @@ fn is_config_file(folder: &Path, path: &Path) -> bool {
         && fs::read_to_string(path).is_ok_and(|text| {
             !has_any_word(&text, &SECRET_WORDS) && !has_any_word(&text, &SECRET_SUBSTRINGS)
         })
-}
-
-/// Returns whether a file in `folder` may hold secrets, and so must not be copied to the store,
-/// which others may be able to read. Large and binary files count as data.
-pub fn may_be_secret(folder: &Path, path: &Path) -> bool {
-    let Ok(metadata) = path.metadata() else { return false };
-    if !metadata.is_file() || metadata.len() > MAX_FILE_BYTES {
-        return false;
-    }
-    let Ok(bytes) = fs::read(path) else { return true };
-
-    let relative_path = path.strip_prefix(folder).unwrap_or(path).to_string_lossy().to_lowercase();
-    let name = relative_path.rsplit('/').next().unwrap_or_default();
-    let extension = name.rsplit_once('.').map_or("", |(_, extension)| extension);
-    let is_known_file = extension == "env"
-        || name.starts_with(".env.")
-        || KEY_STORE_EXTENSIONS.contains(&extension)
-        || SECRET_FILES.iter().any(|file| Path::new(&relative_path).ends_with(file));
-    if is_known_file || bytes.contains(&0) {
-        return is_known_file;
-    }
-
-    let text = String::from_utf8_lossy(&bytes);
-    if text.contains("PRIVATE KEY-----")
-        || SECRET_SUBSTRINGS.iter().any(|part| relative_path.contains(part))
-    {
-        return true;
-    }
-
-    let is_harmless = CODE_EXTENSIONS.contains(&extension)
-        || TABLE_EXTENSIONS.contains(&extension)
-        || text.starts_with("#!")
-        || text.starts_with("-----BEGIN CERTIFICATE-----");
-    let has_secret_word = name.split(['.', '-', '_', ' ']).any(|word| SECRET_WORDS.contains(&word));
-    let is_owner_only = |metadata: &Metadata| metadata.mode() & 0o044 == 0;
-    let is_more_private_than_folder =
-        is_owner_only(&metadata) && !folder.metadata().is_ok_and(|it| is_owner_only(&it));
-    !is_harmless && (has_secret_word || is_more_private_than_folder)
 }
 
 #[cfg(test)]

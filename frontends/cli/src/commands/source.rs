@@ -8,8 +8,9 @@ use api::spec::command::SourceId;
 use ignore::gitignore::Gitignore;
 use ignore::{DirEntry, Walk, WalkBuilder};
 use indicatif::{ProgressBar, ProgressStyle};
+use store::secrets::may_be_secret;
 use store::{FileTree, Store, largest_folders, save_source};
-use worker::{IGNORE_FILE, add_binary_to_code, may_be_secret, source_files};
+use worker::{IGNORE_FILE, add_binary_to_code, source_files};
 
 use crate::args::GlobalArgs;
 use crate::context::{CLIENT_FILE, ClusterAccess, DEFAULT_DIR, LOGIN_FILE};

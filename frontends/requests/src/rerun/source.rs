@@ -2,14 +2,15 @@
 //!
 //! A folder that was uploaded with the command is in the store. A command that ran in place runs in
 //! the same folder again, unless the code has changed. In that case it runs in the snapshot that
-//! its worker took, with symlinks to the folder's older files (`links.rs`).
+//! its worker took, with links to or copies of the folder's other files (`links.rs`).
 
 use std::collections::BTreeSet;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use api::ExitClass;
 use api::config::StoreSection;
+use api::display::format_bytes;
 use api::provenance::GitState;
 use api::records::JobStatus;
 use api::spec::command::{BINARY_COPY_DIR, CommandSpec, SourceId};
@@ -17,11 +18,14 @@ use api::spec::prefix;
 use client::ClusterClient;
 use store::{FileTree, Store, StoreError, TreeEntry, save_source};
 
-use super::links::link_older_files;
+use super::links::UserFolder;
 use crate::error::{RequestError, Result};
 
 /// How many changed files a warning names.
 const MAX_LISTED_FILES: usize = 3;
+/// The limits on the files that a rerun copies from the user's folder to the store.
+const MAX_COPIED_BYTES: u64 = 4 << 30;
+const MAX_COPIED_FILES: usize = 100_000;
 
 /// The outcome of restoring a rerun's source.
 #[derive(Debug, Default)]
@@ -116,13 +120,12 @@ pub async fn restore(
     }
     let submitted_at = SystemTime::UNIX_EPOCH + Duration::from_millis(status.submitted_ms);
     let store = store.for_project(&project_prefix);
-    let (source, newer_files) = save_with_links(&store, code, &folder, submitted_at).await?;
-    spec.source = Some(source);
+    spec.source = Some(save_with_links(&store, code, &folder, submitted_at).await?);
     *git = original_git;
 
     let names = format_file_list(&changed_files);
     let has_links = folder.is_dir();
-    let mut message = match has_links {
+    let message = match has_links {
         true => {
             format!(
                 "the code in `{folder_name}` has changed ({names}), so the saved copy from `{original_id}` is used"
@@ -132,17 +135,13 @@ pub async fn restore(
             "there is no folder `{folder_name}`, so the copy of its code runs without its other files"
         ),
     };
-    if !newer_files.is_empty() {
-        let names = format_file_list(&newer_files);
-        message += &format!("; it runs without the files written since then ({names})");
-    }
     Ok(RestoreReport { warnings: [message].into_iter().chain(git_warning).collect(), has_links })
 }
 
 /// Explains where output files go when a rerun runs in a snapshot with symlinks.
 pub fn linked_output_warning(id: &str) -> String {
     format!(
-        "the files that `{id}` creates in its working folder only go to `runs/{id}/source` in the \
+        "the files that `{id}` writes in its working folder only go to `runs/{id}/source` in the \
          worker's folder, such as `.cohort/worker-w1`, and are deleted later: copy them from \
          there, or write to CLUSTER_OUTPUT_DIR"
     )
@@ -178,7 +177,9 @@ async fn check_uncopied_files(
 
     git.has_changes = Some(true);
     let names = format_file_list(&names);
-    Some(format!("files without a saved copy differ from the commit of `{original_id}` ({names})"))
+    Some(format!(
+        "files without a saved copy differ from the commit of `{original_id}` ({names}), and are used as they are now"
+    ))
 }
 
 /// Returns the snapshot's files that are missing from the folder or differ there. The copy of a
@@ -230,14 +231,14 @@ fn temporary_folder() -> Result<tempfile::TempDir> {
         .map_err(|error| RequestError::internal("cannot create a temporary folder", error))
 }
 
-/// Stores the snapshot again, adding symlinks to the data and other files in `folder`. Also returns
-/// the names of the files that get no link, because they changed after `cutoff`.
+/// Stores the snapshot again, adding symlinks to the data and other files in `folder`, and copies
+/// of those that changed after `cutoff`.
 async fn save_with_links(
     store: &Store,
     mut code: FileTree,
     folder: &Path,
     cutoff: SystemTime,
-) -> Result<(SourceId, Vec<String>)> {
+) -> Result<SourceId> {
     let ancestors = code.entries.keys().flat_map(|name| Path::new(name).ancestors().skip(1));
     let folders: BTreeSet<String> = ancestors.map(|path| path.to_string_lossy().into()).collect();
     code.entries.extend(
@@ -248,13 +249,46 @@ async fn save_with_links(
     let copy_dir = temp_dir.path().join("source");
     code.restore(store, &copy_dir, false).await?;
 
-    let newer_files = link_older_files(folder, &copy_dir, cutoff)
+    let store_folder = store.folder().and_then(|path| path.canonicalize().ok());
+    let user_folder = UserFolder { root: folder, cutoff, store_folder };
+    let newer_files = user_folder
+        .link_older_files(&copy_dir)
         .map_err(|error| RequestError::internal("cannot create a link", error))?;
-    let names = newer_files
-        .iter()
-        .map(|path| path.strip_prefix(folder).unwrap_or(path).display().to_string());
-    let names = Vec::from_iter(names);
+    check_copy_size(&newer_files, user_folder.total_bytes(&newer_files))?;
+    user_folder
+        .copy_files(&newer_files, &copy_dir)
+        .map_err(|error| RequestError::internal("cannot copy the folder's newer files", error))?;
 
     let tree = FileTree::scan_folder(&copy_dir)?;
-    Ok((save_source(store, &copy_dir, tree, |_| (), &mut |_| ()).await?, names))
+    Ok(save_source(store, &copy_dir, tree, |_| (), &mut |_| ()).await?)
+}
+
+fn check_copy_size(newer_files: &[PathBuf], bytes: u64) -> Result<()> {
+    if bytes <= MAX_COPIED_BYTES && newer_files.len() <= MAX_COPIED_FILES {
+        return Ok(());
+    }
+    let names = Vec::from_iter(newer_files.iter().map(|path| path.display().to_string()));
+    let message = format!(
+        "the rerun needs its own copy of the files that changed since the original run ({}), but \
+         they have {}; expected at most {} in {MAX_COPIED_FILES} files",
+        format_file_list(&names),
+        format_bytes(bytes),
+        format_bytes(MAX_COPIED_BYTES)
+    );
+    Err(RequestError::usage(message)
+        .with_hint("move them out of the folder; a run can read large inputs through --data"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn too_large_a_copy_is_refused_with_its_files() {
+        let files = [PathBuf::from("out/weights.pt")];
+        assert!(check_copy_size(&files, MAX_COPIED_BYTES).is_ok());
+        let error = check_copy_size(&files, MAX_COPIED_BYTES + 1).expect_err("too large");
+        assert!(error.message.contains("out/weights.pt"), "{error:?}");
+        assert!(error.hint.is_some_and(|hint| hint.contains("--data")));
+    }
 }
