@@ -143,6 +143,12 @@ def test_an_xgboost_0_90_model_is_found_under_any_file_name(tmp_path):
     assert models.find_model_files(tmp_path, script.list_files(tmp_path)) == [Path("mine")]
 
 
+def test_a_model_that_every_host_saved_is_found_once(tmp_path: Path) -> None:
+    for name in ("mine", "mine.conflict-0123456789ab"):
+        (tmp_path / name).write_bytes(b"\x80\x04\x95" + bytes(20))
+    assert models.find_model_files(tmp_path, script.list_files(tmp_path)) == [Path("mine")]
+
+
 def test_values_keep_their_types():
     rows = [["a,b", 0.75], [2**53 + 1, True]]
     assert json.dumps(rows) == formats.write_values(rows, "*/*")[0]

@@ -25,6 +25,8 @@ HANDLER_DEFINITION = re.compile(
 )
 # Folders that tools leave behind.
 IGNORED_FOLDERS = ("__MACOSX", "__pycache__", "site-packages")
+# If several hosts save a file with different content, all versions but one get this suffix.
+CONFLICT_COPY = re.compile(r".*\.conflict-[0-9a-f]{12}")
 
 
 class Unusable(Exception):
@@ -32,7 +34,7 @@ class Unusable(Exception):
 
 
 def is_ignored(name: str) -> bool:
-    return name.startswith(".") or name in IGNORED_FOLDERS
+    return name.startswith(".") or name in IGNORED_FOLDERS or bool(CONFLICT_COPY.fullmatch(name))
 
 
 def list_files(folder: Path) -> list[Path]:
