@@ -192,11 +192,15 @@ def test_missing_numbered_files_are_refused(tmp_path, numbers, other_share, expe
     channel = Channel("train", tmp_path, "", bool(other_share))
     job = SimpleNamespace(count=2, channels={"train": channel})
 
+    def check(is_resumed: bool) -> None:
+        check_numbered_files(job, lambda own_share: [own_share, other_share], lambda: is_resumed)
+
+    check(is_resumed=True)
     if expected is None:
-        check_numbered_files(job, lambda own_share: [own_share, other_share])
+        check(is_resumed=False)
     else:
         with pytest.raises(SystemExit, match=expected):
-            check_numbered_files(job, lambda own_share: [own_share, other_share])
+            check(is_resumed=False)
 
 
 @pytest.mark.parametrize("seed", range(10))

@@ -13,7 +13,7 @@ use super::storage::InputFile;
 /// For less data, coordination costs more than reading them several times.
 pub(super) const MIN_SHARED_BYTES: u64 = 1 << 20;
 /// The extensions of files that can only be read from their start.
-const COMPRESSED_EXTENSIONS: [&str; 3] = [".gz", ".zst", ".xlsx"];
+const COMPRESSED_EXTENSIONS: [&str; 5] = [".gz", ".zst", ".zstd", ".xz", ".xlsx"];
 
 /// How a file is divided.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

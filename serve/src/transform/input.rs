@@ -84,8 +84,10 @@ impl FileFormat {
         is_partitioned: bool,
     ) -> Result<Self, String> {
         let lowercase_name = name.to_lowercase();
-        let extension =
-            lowercase_name.trim_end_matches(".gz").trim_end_matches(".zst").rsplit_once('.');
+        let extension = [".gz", ".zst", ".zstd", ".xz"]
+            .into_iter()
+            .fold(lowercase_name.as_str(), |name, suffix| name.trim_end_matches(suffix))
+            .rsplit_once('.');
         let needs_fields = batch.joins_input || batch.input_filter.is_some();
         // Parquet is sent whole. If its rows are needed, they are sent as CSV instead.
         let needs_rows = needs_fields || is_partitioned || batch.split == Some(SplitType::Line);
@@ -251,7 +253,9 @@ impl InputReader {
         let is_verbatim = batch.is_verbatim;
         let mut raw_reader = BufReader::new(raw_reader);
         let model_wants_compressed = format.content_type.as_ref().is_some_and(|content_type| {
-            content_type.contains("gzip") || content_type.contains("zstd")
+            content_type.contains("gzip")
+                || content_type.contains("zstd")
+                || content_type.contains("x-xz")
         });
         // A TFRecord file starts with a length, which can look like gzip's magic number. Trust only
         // the extension there.

@@ -6,11 +6,15 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use liblzma::read::XzDecoder;
+use liblzma::stream::{CONCATENATED, Stream};
 use serde::Deserialize;
 use tempfile::NamedTempFile;
 
 /// Allows the 2 GiB window of `zstd --long=31`, the largest that the program writes.
 const MAX_ZSTD_WINDOW_LOG: u32 = 31;
+/// Allows the 1.5 GiB dictionary that is the largest that `xz` writes. `xz -9` needs 65 MiB.
+const MAX_XZ_MEMORY_BYTES: u64 = 2 << 30;
 
 /// A table's file format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
@@ -128,7 +132,7 @@ impl TableSource {
         Self { partitions, path: Some(path.into()), ..source }
     }
 
-    /// Opens the source, decompressing gzip and zstd. Returns the reader, its first bytes, and
+    /// Opens the source, decompressing gzip, zstd and xz. Returns the reader, its first bytes, and
     /// whether it was compressed.
     pub fn open(&self) -> io::Result<(ByteReader, Vec<u8>, bool)> {
         Self::decompress((self.opener)()?)
@@ -150,6 +154,10 @@ impl TableSource {
                 let mut decoder = zstd::Decoder::new(bytes)?;
                 decoder.window_log_max(MAX_ZSTD_WINDOW_LOG)?;
                 peek(Box::new(decoder))?
+            }
+            [0xfd, b'7', b'z', b'X', b'Z', 0, ..] => {
+                let stream = Stream::new_stream_decoder(MAX_XZ_MEMORY_BYTES, CONCATENATED)?;
+                peek(Box::new(XzDecoder::new_stream(bytes, stream)))?
             }
             _ => return Ok((bytes, magic, false)),
         };
@@ -232,4 +240,26 @@ pub(crate) fn push_quoted(text: &str, output: &mut String) {
         output.push_str(text)
     }
     output.push('"');
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn read(content: &[u8]) -> io::Result<String> {
+        io::read_to_string(TableSource::from_bytes("", content.to_vec()).open()?.0)
+    }
+
+    #[test]
+    fn concatenated_xz_streams_are_read_to_their_end() {
+        let compress = |text: &str| liblzma::encode_all(text.as_bytes(), 0).unwrap();
+        let (first, second) = (compress("a,b\n1,2\n"), compress("3,4\n"));
+        let first_length = first.len();
+        let both = [first, second].concat();
+        assert_eq!(read(&both).unwrap(), "a,b\n1,2\n3,4\n");
+
+        for length in (6..both.len()).filter(|length| *length != first_length) {
+            assert!(read(&both[..length]).is_err(), "{length}");
+        }
+    }
 }

@@ -23,11 +23,13 @@ pub struct LocalChannels {
     pub paths: BTreeMap<String, PathBuf>,
     /// The channels that are read while training.
     pub streams: BTreeMap<String, Arc<dyn StreamedFiles>>,
+    /// See [`Channel::is_resumed`].
+    pub is_resumed: bool,
 }
 
 impl<const N: usize> From<[(String, PathBuf); N]> for LocalChannels {
     fn from(paths: [(String, PathBuf); N]) -> Self {
-        Self { paths: paths.into(), streams: BTreeMap::new() }
+        Self { paths: paths.into(), ..Self::default() }
     }
 }
 
@@ -43,6 +45,9 @@ pub struct Channel<'a> {
     pub content_type: Option<&'a str>,
     /// Whether to train without the files and samples that cannot be read.
     pub allow_skipped: bool,
+    /// Whether the job continues from a checkpoint. It must then keep the data that it began with,
+    /// so missing shards and copies of training files are not refused.
+    pub is_resumed: bool,
     /// If set, the data are read from these files instead of from `path`.
     pub stream: Option<&'a Arc<dyn StreamedFiles>>,
 }
@@ -50,7 +55,14 @@ pub struct Channel<'a> {
 impl<'a> Channel<'a> {
     /// Creates a channel with default settings.
     pub fn new(name: &'a str, path: &'a Path) -> Self {
-        Self { name, path, content_type: None, allow_skipped: false, stream: None }
+        Self {
+            name,
+            path,
+            content_type: None,
+            allow_skipped: false,
+            is_resumed: false,
+            stream: None,
+        }
     }
 
     /// Returns the job's channel called `name`, if there is one.
@@ -58,7 +70,8 @@ impl<'a> Channel<'a> {
         let path = channels.paths.get(name)?;
         let stream = channels.streams.get(name);
         let content_type = spec.channels.get(name).and_then(|c| c.content_type.as_deref());
-        Some(Self { name, path, content_type, allow_skipped: spec.allow_skipped, stream })
+        let (allow_skipped, is_resumed) = (spec.allow_skipped, channels.is_resumed);
+        Some(Self { name, path, content_type, allow_skipped, is_resumed, stream })
     }
 
     /// Returns the job's channel called `name`.
@@ -123,7 +136,7 @@ impl<'a> Channel<'a> {
         }
 
         let files = splits::select_split(&source, files, findings)?;
-        if !self.streams_single_file() {
+        if !self.is_resumed && !self.streams_single_file() {
             let empty_files = Vec::from_iter(empty_files.iter().map(|it| self.relative_path(it)));
             let shards = files.iter().map(|path| self.relative_path(path));
             record_missing_shards(shards, &empty_files, findings);

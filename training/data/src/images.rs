@@ -156,6 +156,11 @@ fn load_images(
         true => (StorageFormat::ImageFiles, Vec::new()),
         false => discover_files(&source, channel.content_type, &mut findings)?,
     };
+    if format == StorageFormat::Tables && !channel.is_resumed {
+        // A file that is itself the channel has an empty name here, and so is in no series.
+        let shards = files.iter().filter_map(|path| path.strip_prefix(source.path).ok());
+        record_missing_shards(shards, &[], &mut findings);
+    }
 
     let store = match format {
         StorageFormat::Tables => {
@@ -312,11 +317,6 @@ fn discover_files(
     }
 
     let files = splits::select_split(source, files, findings)?;
-    if format == StorageFormat::Tables {
-        // A file that is itself the channel has an empty name here, and so is in no series.
-        let shards = files.iter().filter_map(|path| path.strip_prefix(source.path).ok());
-        record_missing_shards(shards, &[], findings);
-    }
     if files.is_empty() {
         return Err(source.malformed(
             "holds no images: expected a folder of images per class, tables or idx files",
@@ -343,7 +343,7 @@ fn skip_compressed_copies(
 }
 
 fn is_compressed_copy(path: &Path, all_paths: &HashSet<PathBuf>) -> bool {
-    path.extension().is_some_and(|extension| extension == "gz" || extension == "zst")
+    path.extension().is_some_and(|it| it == "gz" || it == "zst" || it == "zstd" || it == "xz")
         && all_paths.contains(&path.with_extension(""))
 }
 

@@ -174,6 +174,11 @@ impl TextFile {
     ) -> Result<(), DataError> {
         let name = self.name.as_str();
         let source = DataSource::channel(name, &self.path);
+        // With `reads_all_files`, the documents must stay those that stored jobs began with.
+        if layout.reads_all_files && !self.expects_text && source.is_archive_or_xz() {
+            self.record_not_text(findings);
+            return Ok(());
+        }
         if has_extension(&self.path, &["parquet"])
             || (!layout.trusts_names() && source.is_parquet())
         {
@@ -187,9 +192,6 @@ impl TextFile {
                 DecodedContent::Damaged("holds tokens, expected text".into())
             }
             Ok(bytes) => decode(bytes),
-            Err(_) if layout.reads_all_files && !self.expects_text && source.is_archive() => {
-                DecodedContent::NotText
-            }
             Err(error) => {
                 findings.has_oversized_file |= matches!(error, DataError::TooLarge { .. });
                 DecodedContent::Damaged(message_without_path(error))
@@ -357,6 +359,13 @@ mod tests {
     use super::*;
     use crate::rows::parquet_writing::{column_with_levels, parquet_file, required_column};
     use crate::testing::{TestFolder, gzip};
+
+    /// The line `{"text": "some text"}`, compressed with xz.
+    const XZ_ROW: &[u8] = b"\
+        \xfd\x37\x7a\x58\x5a\x00\x00\x01\x69\x22\xde\x36\x02\x00\x21\x01\x0c\x00\x00\x00\
+        \x8f\x98\x41\x9c\x01\x00\x15\x7b\x22\x74\x65\x78\x74\x22\x3a\x20\x22\x73\x6f\x6d\
+        \x65\x20\x74\x65\x78\x74\x22\x7d\x0a\x00\x00\x00\x58\x07\xea\xff\x00\x01\x2a\x16\
+        \x52\xcc\x39\xbb\x90\x42\x99\x0d\x01\x00\x00\x00\x00\x01\x59\x5a";
 
     /// Returns the documents, the report, and the error that a job without `allow_skipped` would
     /// get.
@@ -531,6 +540,19 @@ mod tests {
         ] {
             let texts = read_texts(&TestFolder::with_files(&[(name, content)]), "").0;
             assert_eq!(texts, ["a \" NaN", "b"], "{name}");
+        }
+    }
+
+    #[test]
+    fn xz_files_are_loaded_and_streamed() {
+        let folder = TestFolder::with_files(&[("a.jsonl.xz", XZ_ROW)]);
+        let stream = crate::InMemoryFiles::shared([("a.jsonl.xz", XZ_ROW.to_vec())]);
+        let path = folder.path("");
+        let loaded = crate::Channel::new("train", &path);
+
+        for channel in [loaded, crate::Channel { stream: Some(&stream), ..loaded }] {
+            let dataset = crate::open_tokens(&channel, 1, 256).expect("opens");
+            assert_eq!(crate::Dataset::report(&dataset).tokens, Some(9));
         }
     }
 

@@ -243,7 +243,8 @@ fn open_task(
     if has_trained {
         wait_out_store_outages(control);
     }
-    let channels = opener.localize()?;
+    let mut channels = opener.localize()?;
+    channels.is_resumed = assignment.restore.is_some();
     wait_out_store_outages(control);
 
     let kept_tokenizer = KeptTokenizer::fetch(&assignment.spec, store)?;

@@ -127,7 +127,7 @@ pub async fn check(global: &GlobalArgs, args: &DataCheckArgs) -> Result<()> {
                     _ => (if index == 0 { "train" } else { "validation" }, argument.as_str()),
                 };
                 let spec = JobSpec::from_channel(name, uri)?;
-                let LocalChannels { paths, mut streams } = resolve_local_paths(&spec)?;
+                let LocalChannels { paths, mut streams, .. } = resolve_local_paths(&spec)?;
                 for (name, path) in paths {
                     let stream = streams.remove(&name);
                     local_paths.push((name, path, stream));

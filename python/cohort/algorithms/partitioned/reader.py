@@ -60,8 +60,13 @@ def should_partition(
     return True
 
 
-def check_numbered_files(job: Job, gather: tables.Gather | None) -> None:
-    """Exits if a numbered file is missing. Sharded channels need `gather`, which older releases do not expect."""
+def check_numbered_files(
+    job: Job, gather: tables.Gather | None, is_resumed: Callable[[], bool]
+) -> None:
+    """Exits if a numbered file is missing, unless the job must keep the data that it began with.
+
+    Sharded channels need `gather`, which older releases do not expect.
+    """
     for name, channel in sorted(job.channels.items()):
         is_divided = channel.is_sharded and job.count > 1
         if name in NON_TABLE_CHANNELS or (is_divided and not gather):
@@ -78,7 +83,8 @@ def check_numbered_files(job: Job, gather: tables.Gather | None) -> None:
             file_names = [it for share in gather(file_names) for it in share]
 
         # A channel that names one file looks like a folder with only that file.
-        if len(file_names) > 1 and (problems := "; ".join(describe_missing_files(file_names))):
+        problems = "; ".join(describe_missing_files(file_names)) if len(file_names) > 1 else ""
+        if problems and not is_resumed():
             raise SystemExit(
                 f"channel {name}: {problems}: add it, or rename the others to train without it"
             )

@@ -21,6 +21,10 @@ impl Channel<'_> {
     /// # Errors
     /// Fails, naming both files, if the channels share data.
     pub fn check_held_out_from(&self, train: &Channel<'_>) -> Result<(), DataError> {
+        if self.is_resumed {
+            return Ok(());
+        }
+
         let (own_files, train_files) = (self.sized_files()?, train.sized_files()?);
         let own_sizes: HashSet<u64> = own_files.iter().map(|file| file.1).collect();
         let train_sizes: HashSet<u64> = train_files.iter().map(|file| file.1).collect();
@@ -116,5 +120,17 @@ mod tests {
             let error = Channel::new("test", &copy).check_held_out_from(&train).unwrap_err();
             assert!(error.to_string().contains("b.csv`: is the same file as"), "{error}");
         }
+    }
+
+    #[test]
+    fn a_resumed_job_keeps_the_files_that_it_began_with() {
+        let folder = TestFolder::with_files(&[("part-0-of-2.csv", b"y,x\n0,1\n")]);
+        let path = folder.path("");
+        let channel = Channel::new("train", &path);
+        assert!(channel.list_files(&mut ChannelFindings::default()).is_err());
+
+        let resumed = Channel { is_resumed: true, ..channel };
+        assert_eq!(resumed.list_files(&mut ChannelFindings::default()).unwrap().len(), 1);
+        Channel { name: "test", ..resumed }.check_held_out_from(&resumed).unwrap();
     }
 }

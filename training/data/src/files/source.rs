@@ -12,6 +12,9 @@ use table_reader::Utf8Reader;
 use crate::error::{ContentError, DataError};
 use crate::files::limits::{MAX_CHANNEL_BYTES, MAX_FILES};
 
+/// The first bytes of an xz file.
+pub(crate) const XZ_MAGIC: &[u8] = b"\xfd7zXZ\0";
+
 /// A path and the channel it belongs to. Paths from the command line have no channel.
 #[derive(Clone, Copy, Debug)]
 pub struct DataSource<'a> {
@@ -91,9 +94,9 @@ impl<'a> DataSource<'a> {
         Ok((file, archive_kind))
     }
 
-    /// Returns whether the file is an archive that the user must unpack first.
-    pub(crate) fn is_archive(&self) -> bool {
-        matches!(self.open(), Ok((_, Some(_))))
+    /// Returns whether the file is compressed with xz, or is an archive that the user must unpack.
+    pub(crate) fn is_archive_or_xz(&self) -> bool {
+        self.open().is_ok_and(|(file, kind)| kind.is_some() || file.buffer().starts_with(XZ_MAGIC))
     }
 
     /// Rejects a file that no table reader can open. Spreadsheet workbooks such as `.xlsx` are
@@ -104,8 +107,8 @@ impl<'a> DataSource<'a> {
         if is_workbook { Ok(()) } else { self.reader().map(drop) }
     }
 
-    /// Opens the file, decompressing gzip and zstd. Compression is detected from the content, not
-    /// the name.
+    /// Opens the file, decompressing gzip, zstd and xz. Compression is detected from the content,
+    /// not the name.
     pub fn reader(&self) -> Result<Box<dyn Read + Send>, DataError> {
         match self.open()? {
             (_, Some(archive_kind)) => {
@@ -185,7 +188,6 @@ pub(crate) fn detect_archive(leading_bytes: &[u8]) -> Result<Option<&'static str
     match leading_bytes {
         [b'P', b'K', 3, 4, ..] => Ok(Some("a zip archive")),
         [b'B', b'Z', b'h', _, 0x31, 0x41, 0x59, ..] => Ok(Some("compressed with bzip2")),
-        [0xfd, b'7', b'z', b'X', b'Z', 0, ..] => Ok(Some("compressed with xz")),
         [b'7', b'z', 0xbc, 0xaf, ..] => Ok(Some("a 7z archive")),
         _ if leading_bytes.starts_with(b"version https://git-lfs.github.com/spec/") => {
             Err("is a Git LFS pointer, not the file itself: run `git lfs pull`".into())
@@ -195,11 +197,11 @@ pub(crate) fn detect_archive(leading_bytes: &[u8]) -> Result<Option<&'static str
 }
 
 /// Returns whether `path` has one of `extensions` (lowercase, without the dot), ignoring a trailing
-/// `.gz`, `.zst` or `.zstd`.
+/// `.gz`, `.zst`, `.zstd` or `.xz`.
 pub fn has_extension(path: &Path, extensions: &[&str]) -> bool {
     let name = path.file_name().map(|n| n.to_string_lossy().to_ascii_lowercase());
     let name = name.unwrap_or_default();
-    let name = [".gz", ".zst", ".zstd"]
+    let name = [".gz", ".zst", ".zstd", ".xz"]
         .iter()
         .find_map(|suffix| name.strip_suffix(suffix))
         .unwrap_or(&name);

@@ -125,7 +125,7 @@ pub(super) fn open(
                 folders::open(channel, reader, &files, labels, &mut findings)?
             }
             shards => {
-                if !channel.streams_single_file() {
+                if !channel.is_resumed && !channel.streams_single_file() {
                     let paths = shards.files.iter().map(|file| stream.file_path(*file));
                     record_missing_shards(paths, &[], &mut findings);
                     findings.check_skipped(&source, 0, channel.allow_skipped)?;

@@ -102,7 +102,7 @@ pub fn needs_streaming(
 }
 
 fn is_compressed(files: &ShardReader, file: usize) -> bool {
-    ["gz", "zst", "zstd"].into_iter().any(|extension| files.has_extension(file, extension))
+    ["gz", "zst", "zstd", "xz"].into_iter().any(|extension| files.has_extension(file, extension))
 }
 
 /// A streamed channel of raw text, and how to tokenize it.

@@ -134,7 +134,7 @@ fn errors_name_the_bad_file() {
         ("b.jsonl", vec![0; 500], "`b.jsonl`: not text"),
         ("b.json", json!(texts(0)).to_string().into(), "`b.json`: its first line is not a row"),
         ("b.arrow", vec![0xff; 8], "`to_parquet`"),
-        ("b.jsonl.xz", b"\xfd7zXZ\0".into(), "compressed with xz"),
+        ("b.jsonl.xz", b"\xfd7zXZ\0".into(), "`b.jsonl.xz`: cannot be read"),
         ("a-2-of-3.txt", b"text".into(), "`a-1-of-3.txt`: this shard is missing"),
     ];
     for (name, content, expected) in cases {

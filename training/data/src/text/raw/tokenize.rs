@@ -12,7 +12,7 @@ use super::{FileSlice, PartSummary, RawText};
 use crate::error::DataError;
 use crate::files::dataset_files::is_named_like_corpus;
 use crate::files::range_reader::{RangeReader, StreamedChunks};
-use crate::files::source::{DataSource, detect_archive, has_extension};
+use crate::files::source::{DataSource, XZ_MAGIC, detect_archive, has_extension};
 use crate::findings::ChannelFindings;
 use crate::text::json_rows::{ROW_FORMAT_HINT, RowFormat, TEXT_COLUMN_HINT, resembles_object};
 use crate::text::layout::{TextDocument, TextLayout};
@@ -162,7 +162,8 @@ impl<W: Write> SliceTokenizer<'_, '_, W> {
         mut reader: RangeReader,
         findings: &mut ChannelFindings,
     ) -> Result<Option<LargeFile>, FileError> {
-        check_format(&self.file.path, reader.fill_buf()?).map_err(FileError::Unusable)?;
+        check_format(&self.file.path, reader.fill_buf()?, self.layout)
+            .map_err(FileError::Unusable)?;
         let (mut reader, _, is_compressed) = TableSource::decompress(Box::new(reader))?;
 
         let whole_file_bytes = self.text.sizes.whole_file_bytes;
@@ -181,10 +182,10 @@ impl<W: Write> SliceTokenizer<'_, '_, W> {
         let name = self.file.name.as_str();
         let sample = &head[..head.len().min(HEAD_BYTES as usize)];
         let encoding = match (Encoding::for_bom(sample), decode(sample.to_vec())) {
-            (Some((encoding, _)), _) | (_, DecodedContent::Text(_, encoding)) => encoding,
+            (Some((encoding, _)), _) => encoding,
             // The sample may end inside a character. Real damage is found in its block.
-            (_, DecodedContent::Damaged(_)) => UTF_8,
-            (_, DecodedContent::NotText) => {
+            (None, DecodedContent::Text(..) | DecodedContent::Damaged(_)) => UTF_8,
+            (None, DecodedContent::NotText) => {
                 self.file.record_not_text(findings);
                 return Ok(None);
             }
@@ -352,9 +353,13 @@ impl<W: Write> SliceTokenizer<'_, '_, W> {
 }
 
 /// Rejects files that probably hold training data, but in a format that is not read here.
-fn check_format(path: &Path, head: &[u8]) -> Result<(), String> {
+fn check_format(path: &Path, head: &[u8], layout: TextLayout<'_>) -> Result<(), String> {
     if let Some(archive_kind) = detect_archive(head)? {
         return Err(format!("is {archive_kind}: unpack it first"));
+    }
+    // With `reads_all_files`, the documents must stay those that stored jobs began with.
+    if layout.reads_all_files && head.starts_with(XZ_MAGIC) {
+        return Err("is compressed with xz: set hyperparameters.data_files = \"dataset\"".into());
     }
     if has_shard_signature(head) {
         return Err("is tokenized, but other files are not: give them separate folders".into());
