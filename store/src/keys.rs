@@ -59,7 +59,7 @@ pub fn parse_run_description(key: &str) -> Option<Name> {
 
 /// Returns the key under which a job keeps its own tokenizer.
 pub fn tokenizer(job: &Name) -> String {
-    format!("jobs/{job}/tokenizer.json")
+    format!("jobs/{job}/tokenizer/tokenizer.json")
 }
 
 /// Returns the folder of a job's checkpoints.
@@ -199,8 +199,8 @@ pub fn parse_source_week(key: &str) -> Option<u64> {
 }
 
 /// Returns all of a workload's folders except its model folder.
-pub fn non_model_folders(workload: &Name) -> [String; 6] {
-    ["checkpoints", "files", "logs", "metrics", "flight", "artifacts"]
+pub fn non_model_folders(workload: &Name) -> [String; 7] {
+    ["checkpoints", "files", "logs", "metrics", "flight", "artifacts", "tokenizer"]
         .map(|folder| format!("jobs/{workload}/{folder}"))
 }
 

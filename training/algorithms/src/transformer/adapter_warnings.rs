@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use super::import::matches_architecture;
 use super::parameters::TransformerConfig;
-use super::special_tokens::{named_tokens, token_text};
+use super::special_tokens::{named_tokens, rebuild_llama_tokenizer, token_text};
 use crate::error::AlgorithmError;
 use crate::import::{ConfigFiles, unsupported_generation_settings};
 
@@ -125,7 +125,9 @@ fn find_config_differences(
             .push("its chat template (chat_template.jinja or tokenizer_config.json)".to_owned());
     }
 
+    let tokenizer_config = config_files.tokenizer_config()?;
     if let Some(json) = config_files.read_text("tokenizer.json")? {
+        let json = rebuild_llama_tokenizer(&json, &tokenizer_config).unwrap_or(json);
         let adapter_tokenizer = parse_tokenizer(&json)?;
         // The model may have more tokens, because importing adds those listed only in the tokenizer
         // config.
@@ -143,7 +145,6 @@ fn find_config_differences(
         differences.extend((!tokenizers_match).then(|| "its tokenizer.json".to_owned()));
     }
 
-    let tokenizer_config = config_files.tokenizer_config()?;
     let names = model.special_token_names(&model_tokenizer);
     let template = model.chat_template.as_deref().unwrap_or_default();
     for (key, token) in named_tokens(&tokenizer_config) {

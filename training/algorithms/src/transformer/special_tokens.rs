@@ -79,7 +79,10 @@ pub(super) fn resolve_special_tokens(
 /// Returns the `tokenizer.json` that `transformers` builds for a `LlamaTokenizer` with
 /// `legacy: false`, if the file differs. Such a file adds a space after every special token, but
 /// `transformers` only at the start of a text.
-fn rebuild_llama_tokenizer(tokenizer_json: &str, tokenizer_config: &Value) -> Option<String> {
+pub(super) fn rebuild_llama_tokenizer(
+    tokenizer_json: &str,
+    tokenizer_config: &Value,
+) -> Option<String> {
     let class = tokenizer_config["tokenizer_class"].as_str()?;
     if !matches!(class, "LlamaTokenizer" | "LlamaTokenizerFast")
         || tokenizer_config["legacy"].as_bool() != Some(false)
@@ -98,6 +101,11 @@ fn rebuild_llama_tokenizer(tokenizer_json: &str, tokenizer_config: &Value) -> Op
     document["normalizer"] = Value::Null;
     document["pre_tokenizer"] =
         json!({"type": "Metaspace", "replacement": "▁", "prepend_scheme": scheme, "split": false});
+    let decoder_steps = document.pointer_mut("/decoder/decoders").and_then(Value::as_array_mut);
+    if !adds_space && let Some(steps) = decoder_steps {
+        // This step would remove a leading space that is now part of the text.
+        steps.retain(|step| step["type"] != "Strip");
+    }
     Some(document.to_string())
 }
 

@@ -86,5 +86,10 @@ mod tests {
         let kept = KeptTokenizer::fetch(&spec, &store).expect("answered").expect("kept");
         let path = kept.spec.tokenizer_path().expect("a path");
         assert_eq!(fs::read_to_string(path).expect("read"), "{}");
+
+        // A later job may get the same id, so the tokenizer must be deleted with this one.
+        let key = keys::tokenizer(&spec.name);
+        let deleted_folders = keys::non_model_folders(&spec.name);
+        assert!(deleted_folders.iter().any(|folder| key.starts_with(&format!("{folder}/"))));
     }
 }
