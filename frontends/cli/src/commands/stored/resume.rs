@@ -1,6 +1,8 @@
 //! `cluster resume` for a run that another cluster left in the store. This cluster *adopts* the
 //! run: it copies the saved state and continues from there.
 
+use std::time::Duration;
+
 use api::job::RankCount;
 use api::protocol::stored::{RunFilter, StoredRun};
 use api::records::{DEFAULT_PROJECT, JobStatus, KIND_JOB, Phase};
@@ -17,6 +19,9 @@ use crate::commands::{binary, run, source};
 use crate::context::{ClusterAccess, cluster_dir};
 use crate::error::{CliError, Result};
 use crate::output;
+
+/// How long resuming one of this cluster's runs waits for the store's list of its copies.
+const COPY_SEARCH_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Adopts the run that `args` names. Returns `None` if this cluster has that run itself, or the
 /// store does not have it.
@@ -105,7 +110,17 @@ async fn check_no_further_copy(client: &ClusterClient, name: &str) -> Result<()>
         if !record.status.phase.is_terminal() || client.whoami().await?.cluster_marker.is_none() {
             break;
         }
-        let Some(copy) = lookup::find_further_copy(client, &record).await? else { break };
+
+        // The run must resume during a store outage too. That leaves any copy unchanged.
+        let search = lookup::find_further_copy(client, &record);
+        let Ok(Ok(copy)) = tokio::time::timeout(COPY_SEARCH_TIMEOUT, search).await else {
+            eprintln!(
+                "note: cannot search the store for copies of `{name}` from other clusters, so the \
+                 run here continues"
+            );
+            break;
+        };
+        let Some(copy) = copy else { break };
 
         let message = format!(
             "another cluster has continued `{name}` as @{} ({}), and the run here is not ahead of it",
