@@ -4,6 +4,7 @@ import json
 import random
 import socket
 import time
+import urllib.error
 import urllib.request
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
@@ -44,8 +45,11 @@ class Client:
             json.dumps(body | {"temperature": 0} | settings).encode(),
             {"Content-Type": "application/json"},
         )
-        with OPENER.open(request, timeout=60) as response:
-            answer = json.load(response)
+        try:
+            with OPENER.open(request, timeout=60) as response:
+                answer = json.load(response)
+        except urllib.error.HTTPError as error:
+            raise BenchError(f"the server returns {error.code}: {error.read().decode()}") from None
         if answer["usage"]["completion_tokens"] != tokens:
             raise BenchError(f"the answer has {answer['usage']}, expected {tokens} new tokens")
         return answer["choices"][0]

@@ -52,12 +52,18 @@ impl CublasProducts {
         &MatmulOutput { out, bias, accumulate, .. }: &MatmulOutput<'_>,
     ) {
         let [inputs, outputs] = weight.shape();
-        let rows = padded_rows(count);
-        let step = if self.is_invariant(weight, rows, bias, accumulate) { rows } else { MIN_ROWS };
-        for first in (0..count).step_by(step) {
-            let x = x.view(first * inputs..(first + step) * inputs);
-            let out = out.view(first * outputs..(first + step) * outputs);
-            product(x, weight, &out, bias, accumulate);
+        let mut first = 0;
+        while first < count {
+            // A count whose bits differ is replaced by smaller ones.
+            let room = padded_rows(count) - first;
+            let smaller = (MIN_ROWS.ilog2()..=room.ilog2()).rev().map(|power| 1 << power);
+            let mut counts = [room].into_iter().chain(smaller);
+            let rows = counts.find(|rows| self.is_invariant(weight, *rows, bias, accumulate));
+
+            let end = first + rows.unwrap_or(MIN_ROWS);
+            let x = x.view(first * inputs..end * inputs);
+            product(x, weight, &out.view(first * outputs..end * outputs), bias, accumulate);
+            first = end;
         }
     }
 
@@ -70,12 +76,16 @@ impl CublasProducts {
     ) -> bool {
         let [inputs, outputs] = weight.shape();
         let gpu = weight.gpu();
+        let equal_rows = |rows: usize, width: usize| {
+            let values = gpu.alloc_uninit::<bf16>(rows * width);
+            let grid = Grid::elementwise(values.len());
+            gpu.launch(self.source, "serve_probe", grid, &[&values, &width, &values.len()]);
+            values
+        };
         let multiply_equal_rows = |rows: usize| {
-            let x = gpu.alloc_uninit(rows * inputs);
-            let grid = Grid::elementwise(x.len());
-            gpu.launch(self.source, "serve_probe", grid, &[&x, &inputs, &x.len()]);
-            let out = gpu.zeros(rows * outputs);
-            product(x, weight, &out, bias, accumulate);
+            // Two bf16 values form a finite f32.
+            let out = equal_rows(rows, 2 * outputs).cast();
+            product(equal_rows(rows, inputs), weight, &out, bias, accumulate);
             out.cast::<u32>()
         };
         let compare = || {
@@ -89,7 +99,12 @@ impl CublasProducts {
         };
 
         let kind = ([rows, inputs, outputs], [bias.is_some(), accumulate]);
-        *self.is_invariant.borrow_mut().entry(kind).or_insert_with(compare)
+        *self.is_invariant.borrow_mut().entry(kind).or_insert_with(|| match cuda::catch(compare) {
+            Ok(is_equal) => is_equal,
+            // cuBLASLt has no such kernel. If the GPU itself has failed, the next call fails too.
+            Err(cuda::Error::Failed { .. }) => false,
+            Err(error) => error.raise(),
+        })
     }
 }
 
