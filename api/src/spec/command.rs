@@ -33,6 +33,9 @@ pub const KIND_COMMAND: &str = "command";
 /// of the name is the URL without its credentials.
 pub const GIT_SECRET_PREFIX: &str = "git ";
 
+/// The prefix of an environment variable's value that the leader has encrypted.
+pub const SEALED_PREFIX: &str = "sealed:";
+
 /// The readiness timeout of a replica's program, in seconds. Without this variable, only the
 /// leader's limit applies.
 pub const PING_VARIABLE: &str = "COHORT_PING_SECONDS";
@@ -245,6 +248,8 @@ impl CommandSpec {
     pub const LEVEL: u32 = Self::PROFILE_LEVEL;
     /// The level from which workers can stream and shuffle channels.
     pub const STREAMING_LEVEL: u32 = 3;
+    /// The level from which workers decrypt every sealed variable, also for requirements.
+    pub const SEALED_VARIABLES_LEVEL: u32 = 3;
     /// The level from which workers support sharded models and hierarchical collectives.
     pub const LARGE_MODEL_LEVEL: u32 = 4;
     /// The level from which workers and leaders support replica groups, standbys, and the reports
@@ -276,7 +281,14 @@ impl CommandSpec {
 
         let uses_stored_image = self.image.as_ref().is_some_and(|it| it.digest.is_some());
         let uses_level_2_module = matches!(self.module(), Some(BUILD_MODULE | FUNCTION_MODULE));
-        let command_level = if uses_stored_image || uses_level_2_module { 2 } else { 0 };
+        let has_sealed_variable = self.environment.values().any(|it| it.starts_with(SEALED_PREFIX));
+        let command_level = if has_sealed_variable {
+            Self::SEALED_VARIABLES_LEVEL
+        } else if uses_stored_image || uses_level_2_module {
+            2
+        } else {
+            0
+        };
         // A batch transform that adds record ids needs level 1.
         let transform_level = |work: &BatchWork| work.model.level().max(work.batch.adds_ids.into());
         self.transform.as_deref().map_or(0, transform_level).max(command_level)
@@ -617,6 +629,16 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn a_sealed_variable_needs_a_worker_that_can_decrypt_it() {
+        let mut spec = CommandSpec::new("a".parse().expect("a name"), vec!["true".into()]);
+        spec.environment.insert("LR".into(), "0.1".into());
+        assert_eq!(spec.level(), 0);
+
+        spec.environment.insert("DB_PASSWORD".into(), format!("{SEALED_PREFIX}0a"));
+        assert_eq!(spec.level(), CommandSpec::SEALED_VARIABLES_LEVEL);
+    }
 
     #[test]
     fn hyperparameters_come_from_the_command_line() {

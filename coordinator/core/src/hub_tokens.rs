@@ -10,13 +10,12 @@ use std::collections::BTreeMap;
 use api::protocol::events::ModelArtifact;
 use api::protocol::session::Assignment;
 use api::spec::command::CommandSpec;
+pub use api::spec::command::SEALED_PREFIX;
 use serde_json::Value;
 
 /// The variables that can hold a token. The first one that is set wins.
 pub const TOKEN_VARIABLES: [&str; 4] =
     ["HF_TOKEN", "HUGGING_FACE_HUB_TOKEN", "HF_API_TOKEN", "HUGGINGFACE_HUB_TOKEN"];
-/// The prefix of an encrypted value.
-pub const SEALED_PREFIX: &str = "sealed:";
 /// The request fields that hold environment variables.
 const ENVIRONMENT_FIELDS: [&str; 2] = ["environment", "Environment"];
 
