@@ -260,6 +260,23 @@ fn start_with_backup(folder: &Path, keep_last: u32) -> (RunningProcess, PathBuf,
     (cluster, dir, format!("restore {location_args}"))
 }
 
+#[test]
+fn a_run_with_a_sealed_variable_can_be_repeated_after_a_restore() {
+    let folder = &*new_scratch_dir();
+    let (cluster, dir, restore_command) = start_with_backup(folder, 2);
+    let args = ["run", "--name", "logs-in", "--env", "DB_PASSWORD=b@t", "printenv", "DB_PASSWORD"];
+    invoke_cli(&dir, &args).expect_code(0);
+    run_cli(&dir, "backup-schedule run").expect_code(0);
+
+    cluster.stop();
+    fs::rename(&dir, folder.join("former")).expect("moved");
+    run_cli(&dir, &restore_command).expect_code(0);
+    fs::copy(folder.join("former/token"), dir.join("token")).expect("copied");
+
+    let _cluster = cluster_up(&dir, &[]);
+    assert_output(invoke_cli(&dir, &["rerun", "logs-in", "--follow"]), 0, "b@t");
+}
+
 /// Returns the numbers of the backups that `restore --list` reports as complete.
 fn list_complete_backups(dir: &Path, restore_command: &str) -> Vec<u64> {
     let listing = run_cli(dir, &format!("{restore_command} --list")).expect_code(0).stdout;

@@ -218,7 +218,7 @@ pub enum ExecError {
     Plan(#[from] serde_json::Error),
     /// A secret cannot be decrypted.
     #[error(
-        "cannot decrypt the secret `{0}`: it was encrypted with another token or for another project; run the command again"
+        "cannot decrypt the secret `{0}`: it was encrypted with another token or for another project; run the command again, or after a restore, copy the token of the previous cluster"
     )]
     Secret(String),
     /// The program cannot be started.

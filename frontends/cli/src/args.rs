@@ -52,8 +52,8 @@ pub struct GlobalArgs {
     /// Folder of the cluster to use, as given to `cluster up` [default: .cohort].
     #[arg(long, global = true, env = "COHORT_DIR", value_name = "FOLDER")]
     pub dir: Option<PathBuf>,
-    /// The cluster.toml of the cluster to use, or of the coordinator or worker to run. `cluster up`
-    /// and --local default to ./cluster.toml.
+    /// The cluster.toml of the cluster to use, or of the coordinator or worker to run. `cluster up`,
+    /// `cluster restore` and --local default to ./cluster.toml.
     #[arg(long, global = true, env = "COHORT_CONFIG", value_name = "FILE")]
     pub config: Option<PathBuf>,
     /// Project that new work belongs to and that lists are limited to [default: your only one, or

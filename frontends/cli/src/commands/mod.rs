@@ -451,19 +451,23 @@ pub enum Command {
     TableReader,
 }
 
-/// Makes `cluster up` and commands with --local use ./cluster.toml if there is no --config.
+/// Makes `up`, `restore` and commands with --local use ./cluster.toml if there is no --config.
 fn default_to_settings_file(cli: &mut Cli) -> Result<()> {
     let dir = match cli.command {
         _ if cli.global.config.is_some() || !cli.global.own_cluster.0 => return Ok(()),
-        Command::Join(_)
-        | Command::Restore(_)
-        | Command::Coordinator(_)
-        | Command::Worker(_)
-        | Command::Bench(_) => return Ok(()),
+        Command::Join(_) | Command::Coordinator(_) | Command::Worker(_) | Command::Bench(_) => {
+            return Ok(());
+        }
+        Command::Restore(_) => None,
         Command::Up(_) => Some(crate::context::cluster_dir(&cli.global)),
         _ => cli.global.dir.clone(),
     };
     cli.global.config = crate::context::find_settings_file(dir.as_deref())?;
+
+    // Without --dir, `restore` would take the file for that of a separate coordinator.
+    if matches!(cli.command, Command::Restore(_)) && cli.global.config.is_some() {
+        cli.global.dir = Some(crate::context::cluster_dir(&cli.global));
+    }
     Ok(())
 }
 
