@@ -10,7 +10,7 @@ use std::path::Path;
 use std::sync::Mutex;
 
 use api::config::StoreSection;
-use api::document::closest_name;
+use api::document::{closest_name, edit_distance};
 use api::offline;
 use serde_json::Value;
 
@@ -20,6 +20,9 @@ use crate::{access_scope, s3};
 
 /// The notices that this process has already printed.
 static PRINTED_NOTICES: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
+
+/// A name that differs more from a known one, as `acme-logs` from `acme-data`, is another bucket.
+const MAX_TYPO_EDITS: usize = 2;
 
 /// Checks a bucket before a request to a public cloud. `bucket` is `NAME` for S3, or `gs://NAME`.
 ///
@@ -66,7 +69,7 @@ fn bucket_notice(
     let risk = format!("at {cloud}, where anyone could own that name: {remedy}");
     if is_written {
         Err(format!("{problem}, so no results are written to it {risk}"))
-    } else if suggestion.is_some() {
+    } else if suggestion.is_some_and(|known_uri| edit_distance(uri, known_uri) <= MAX_TYPO_EDITS) {
         Err(format!("{problem}, so it is not looked up {risk}"))
     } else {
         Ok(Some(format!("note: {problem}, so it is looked up {risk}")))
@@ -203,7 +206,9 @@ mod tests {
         assert_eq!(check("s3://training-data", true), Ok(None));
         assert!(check("s3://trainig-data", false).is_err());
         assert!(check("s3://elsewhere", true).is_err());
-        assert_eq!(check("s3://elsewhere", false).is_err(), offline::is_offline());
+        for other_bucket in ["s3://elsewhere", "s3://training-logs"] {
+            assert_eq!(check(other_bucket, false).is_err(), offline::is_offline());
+        }
     }
 
     #[test]

@@ -159,7 +159,7 @@ pub fn closest_name<'a>(unknown_name: &str, valid_names: &[&'a str]) -> Option<&
 }
 
 /// Computes the Levenshtein distance, keeping only two rows of the table.
-fn edit_distance(a: &str, b: &str) -> usize {
+pub fn edit_distance(a: &str, b: &str) -> usize {
     let b: Vec<char> = b.chars().collect();
     let mut previous: Vec<usize> = (0..=b.len()).collect();
     for (i, x) in a.chars().enumerate() {
