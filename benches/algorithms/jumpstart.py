@@ -1,7 +1,8 @@
 """Trains and serves LightGBM and CatBoost the way SageMaker JumpStart scripts do.
 
 Requires SDK version 2 and a cluster with two slots. Run `eval "$(cluster env)"` first. Fails unless the endpoints
-predict well and reproduce the jobs' validation metrics.
+predict well and reproduce the jobs' validation metrics. The cluster needs
+`coordinator.refuse_ignored_protections = false`.
 """
 
 import json

@@ -204,6 +204,9 @@ class ClusterPlugin:
         self.has_called_sagemaker, self.repairs = False, set()
         with tempfile.TemporaryDirectory() as folder:
             cluster = Cluster(self.program, pathlib.Path(folder))
+            # The tests ask for KMS keys and VPCs.
+            settings = "coordinator.refuse_ignored_protections = false\n"
+            (cluster.folder / "cluster.toml").write_text(settings)
             with cluster.up(stderr=subprocess.DEVNULL):
                 variables = cluster.run_json("env")
                 assert variables["AWS_ENDPOINT_URL"]

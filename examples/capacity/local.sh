@@ -1,5 +1,5 @@
 #!/bin/bash
-# A hook whose machines are processes on this host. Try `cluster capacity --max 3 -- examples/capacity/local.sh FOLDER`.
+# A hook whose machines are processes on this host. Try `cluster capacity --share-token --max 3 -- examples/capacity/local.sh FOLDER`.
 # For a cloud, replace the three cases by its commands that list, delete and create machines.
 set -euo pipefail
 folder=$1 verb=$2 name=$3

@@ -1,6 +1,7 @@
 """Trains and serves a scikit-learn model with version 3 of the SageMaker SDK:
 
-    cluster up &
+    echo 'coordinator.refuse_ignored_protections = false' > sdk.toml
+    cluster up --config sdk.toml &
     eval "$(cluster env)"
     pip install 'sagemaker>=3'
     python v3.py

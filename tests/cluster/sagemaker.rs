@@ -429,7 +429,7 @@ fn every_operation_rejects_invalid_requests() {
 
     let cluster_dir = root.join("c");
     let script = root.join("tests/cluster/sagemaker/operations.py");
-    let _cluster = cluster_up_with_slots(&cluster_dir, 2, &[]);
+    let _cluster = cluster_up_for_sdk(&cluster_dir, 2);
     run_client_script(&python, &cluster_dir, &[script.to_str().expect("UTF-8")]).expect_code(0);
 }
 

@@ -92,7 +92,8 @@ fn start_coordinators(folder: &Path, ports: &[u16]) -> (Vec<RunningProcess>, Pat
 /// Creates an invitation for one host. Returns a function that starts `cluster join` with it.
 fn prepare_join(folder: &Path, config: &Path) -> impl FnOnce() -> WatchedCommand + use<> {
     let invitation_file = folder.join("invitation");
-    fs::write(&invitation_file, invoke_cli_ok(config, "invite --uses 1").stdout).expect("written");
+    let invitation = invoke_cli_ok(config, "invite --share-token --uses 1").stdout;
+    fs::write(&invitation_file, invitation).expect("written");
 
     let mut command = build_cli_command(&folder.join("joined"), &["join", "--name", "joined"]);
     command.arg(invitation_file);

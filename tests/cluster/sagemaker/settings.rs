@@ -1,6 +1,6 @@
 //! Tests the members of SageMaker's requests that choose a model's data, instances and isolation.
 
-use super::{find_python, run_boto3_scripts, run_client_script};
+use super::{IGNORE_PROTECTIONS, find_python, run_boto3_scripts, run_client_script};
 use crate::common::host::lacks_user_namespaces;
 use crate::common::{cluster_up_with_slots, moto, new_scratch_dir, repo_path};
 
@@ -31,6 +31,8 @@ fn model_data_must_have_its_etag_in_an_s3_store() {
     let temp_dir = new_scratch_dir();
     let cluster_dir = temp_dir.join("c");
     let config = moto::write_s3_config(&temp_dir, &server.address, "store");
+    let settings = std::fs::read_to_string(&config).expect("read");
+    std::fs::write(&config, format!("{IGNORE_PROTECTIONS}{settings}")).expect("written");
     let script = repo_path("tests/cluster/sagemaker/model_data.py");
     let [config, script] = [&config, &script].map(|path| path.to_str().expect("UTF-8"));
 

@@ -1,18 +1,16 @@
 //! Runs boto3 test scripts in suites. The scripts of a suite share one cluster and one Python
 //! process, so they must leave the cluster running and use different resource names.
 
-use super::{build_client_command, find_python};
+use super::{build_client_command, cluster_up_for_sdk, find_python};
 use crate::common::host::lacks_user_namespaces;
-use crate::common::{
-    RunningProcess, binary_under_test, cluster_up_with_slots, new_scratch_dir, repo_path,
-};
+use crate::common::{RunningProcess, binary_under_test, new_scratch_dir, repo_path};
 
 /// Runs scripts from this folder in order. The scripts contain the assertions.
 fn run_suite(scripts: &[&str]) {
     let Some(python) = find_python("COHORT_MOTO_SERVER") else { return };
     let temp_dir = new_scratch_dir();
     let cluster_dir = temp_dir.join("c");
-    let _cluster = cluster_up_with_slots(&cluster_dir, 2, &[]);
+    let _cluster = cluster_up_for_sdk(&cluster_dir, 2);
 
     let runner = repo_path("tests/cluster/sagemaker/run_suite.py");
     let runner_args = [runner.to_str().expect("UTF-8"), &scripts.join(",")];
