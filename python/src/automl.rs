@@ -20,6 +20,7 @@ use serde_json::json;
 pub use self::error::TrainingOptionsError;
 use crate::SEED_VARIABLE;
 use crate::flow::{self, Flow};
+use crate::library::CONTENT_TYPES_VARIABLE;
 
 /// The name of the algorithm.
 pub const ALGORITHM: &str = "automl";
@@ -63,6 +64,8 @@ pub struct AutoMlRequest {
     pub data_uri: Option<String>,
     /// A raw test table. If set, no rows of `data_uri` are held out.
     pub test_uri: Option<String>,
+    /// The encoding of the raw table and the test table. Overrides that of the flow's source.
+    pub encoding: Option<String>,
     /// The column to predict. Defaults to the flow's target.
     pub target: Option<String>,
     /// The steps that prepare the table. If unset, the job drafts a flow.
@@ -140,6 +143,14 @@ impl AutoMlRequest {
             environment: [(SEED_VARIABLE.to_owned(), self.seed.to_string())].into(),
             ..CommandSpec::from_module(name, MODULE, [""; 0])
         };
+        if let Some(encoding) = &self.encoding {
+            // The job reads only the parameter, and detects the format itself.
+            let content_type = format!("text/csv; charset={encoding}");
+            let content_types =
+                BTreeMap::from([(TRAIN_CHANNEL, &content_type), (TEST_CHANNEL, &content_type)]);
+            let content_types = json!(content_types).to_string();
+            command.environment.insert(CONTENT_TYPES_VARIABLE.to_owned(), content_types);
+        }
         if let Some(flow) = flow {
             flow.add_source_clients(&mut command);
         }

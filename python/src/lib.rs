@@ -15,7 +15,7 @@ pub mod vllm;
 use std::path::Path;
 use std::sync::OnceLock;
 
-pub use library::{LibraryAlgorithm, LibraryJobError, SEED_VARIABLE, libraries};
+pub use library::{LibraryAlgorithm, LibraryJobError, SEED_VARIABLE, change_encodings, libraries};
 
 /// The environment variable that points to the SageMaker SDK's admin configuration.
 pub const SDK_ADMIN_VARIABLE: &str = "SAGEMAKER_ADMIN_CONFIG_OVERRIDE";

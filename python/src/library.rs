@@ -5,7 +5,9 @@ use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
 use api::JobSpec;
-use api::job::{CheckpointPolicy, DeviceKind, RecoveryPolicy};
+use api::job::{
+    CheckpointPolicy, DeviceKind, RecoveryPolicy, changes_only_encoding, content_type_override,
+};
 use api::resources::TaskResources;
 use api::schema::{
     AUTO, AlgorithmSchema, Engine, Hyperparameter, HyperparameterKind, HyperparameterValue,
@@ -18,6 +20,8 @@ use toml::Spanned;
 
 /// The environment variable that holds a job's seed.
 pub const SEED_VARIABLE: &str = "COHORT_SEED";
+/// The environment variable that holds the content types of a job's channels, as a JSON object.
+pub(crate) const CONTENT_TYPES_VARIABLE: &str = "COHORT_CONTENT_TYPES";
 
 static LIBRARY_ALGORITHMS: LazyLock<Vec<LibraryAlgorithm>> = LazyLock::new(|| {
     let parse_schema = |(path, text): (&str, &str)| {
@@ -225,7 +229,7 @@ impl LibraryAlgorithm {
             (SEED_VARIABLE, job.seed.to_string()),
             ("COHORT_THREADS", resources.threads_per_rank.to_string()),
             (
-                "COHORT_CONTENT_TYPES",
+                CONTENT_TYPES_VARIABLE,
                 serde_json::json!(BTreeMap::from_iter(content_types)).to_string(),
             ),
         ];
@@ -257,6 +261,33 @@ impl LibraryAlgorithm {
     }
 }
 
+/// Applies `--set` to the command of a library's job that is being resumed.
+///
+/// # Errors
+/// If an override changes anything but the encoding of a channel.
+pub fn change_encodings(
+    command: &mut CommandSpec,
+    overrides: &[String],
+) -> Result<(), LibraryJobError> {
+    let json = command.environment.get(CONTENT_TYPES_VARIABLE);
+    let mut content_types: BTreeMap<String, String> =
+        json.and_then(|json| serde_json::from_str(json).ok()).unwrap_or_default();
+
+    for text in overrides {
+        let change = content_type_override(text).filter(|&(name, new)| {
+            let old = content_types.get(name).map(String::as_str);
+            command.channels.contains_key(name) && changes_only_encoding(old, new)
+        });
+        let (name, content_type) =
+            change.ok_or_else(|| LibraryJobError::UnsupportedChange { text: text.clone() })?;
+        content_types.insert(name.to_owned(), content_type.to_owned());
+    }
+
+    let json = serde_json::json!(content_types).to_string();
+    command.environment.insert(CONTENT_TYPES_VARIABLE.to_owned(), json);
+    Ok(())
+}
+
 /// A job cannot run with an algorithm of a Python library.
 #[derive(Debug, PartialEq, thiserror::Error)]
 pub enum LibraryJobError {
@@ -270,6 +301,15 @@ pub enum LibraryJobError {
         algorithm: String,
         /// The setting.
         key: &'static str,
+    },
+    /// A resumed job would change more than an encoding.
+    #[error(
+        "--set {text}: only the `charset` in channels.NAME.content_type can change when this job \
+         is resumed; submit a new job instead"
+    )]
+    UnsupportedChange {
+        /// The override.
+        text: String,
     },
 }
 

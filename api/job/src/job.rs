@@ -22,7 +22,7 @@ use serde::{Deserialize, Serialize};
 pub use self::batch::{BatchConfig, DEFAULT_LANES, MAX_LANES};
 use self::checks::invalid_uri_error;
 pub use self::output::{OutputConfig, OutputDtype};
-pub use self::overrides::apply_overrides;
+pub use self::overrides::{apply_overrides, changes_only_encoding, content_type_override};
 pub use self::parallel::{
     Determinism, GradientPrecision, ParallelConfig, PipelineSchedule, PlanningMode, Recompute,
 };

@@ -87,6 +87,10 @@ pub struct BatchConfig {
     /// it.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub adds_ids: bool,
+    /// How often `header` or `content_type` has changed. Progress that was saved under another
+    /// revision is not used, because its records were read differently.
+    #[serde(skip_serializing_if = "crate::is_default")]
+    pub revision: u32,
 }
 
 impl BatchConfig {

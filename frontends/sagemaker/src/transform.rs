@@ -93,6 +93,7 @@ pub(crate) async fn build_apply(
         output_filter: parse_filter("OutputFilter")?,
         assemble: (output["AssembleWith"] == "Line").then_some(AssemblyMode::Line),
         adds_ids: request["DataCaptureConfig"]["GenerateInferenceId"] == true,
+        revision: 0,
     };
 
     let model =

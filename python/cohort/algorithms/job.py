@@ -7,6 +7,7 @@ import hashlib
 import json
 import math
 import os
+import re
 import signal
 import sys
 from collections.abc import Iterable, Mapping
@@ -35,6 +36,12 @@ class Channel:
     content_type: str
     # Whether each instance receives a different subset of the files.
     is_sharded: bool
+
+    @property
+    def encoding(self) -> str | None:
+        """The encoding that the content type declares."""
+        charset = re.search(r'(?i)charset\s*=\s*"?([^\s";]+)', self.content_type)
+        return charset[1] if charset else None
 
     def files(self) -> list[Path]:
         """Returns the data files in sorted order, skipping empty, hidden and underscore-prefixed ones."""

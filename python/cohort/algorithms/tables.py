@@ -246,12 +246,8 @@ class TableReader:
             self.options[it] for it in TABLE_OPTIONS[:3]
         )
         self.uses_names = True
-        # The encoding that each channel's content type declares.
-        self.encodings = {
-            name: charset[1]
-            for name, channel in getattr(job, "channels", {}).items()
-            if (charset := re.search(r'(?i)charset\s*=\s*"?([^\s";]+)', channel.content_type))
-        }
+        channels = getattr(job, "channels", {})
+        self.encodings = {name: it.encoding for name, it in channels.items() if it.encoding}
         # Differences from how an older release (a4043d3) read the data. Checkpoints from that release can be
         # resumed only if this list is empty.
         self.changes: list[str] = []

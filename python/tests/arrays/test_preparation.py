@@ -43,7 +43,7 @@ def train(tmp_path):
         path.parent.mkdir(exist_ok=True)
         path.write_bytes(content if isinstance(content, bytes) else content.encode())
 
-        channels = {"train": SimpleNamespace(content_type=f"text/csv; charset={charset}")}
+        channels = {"train": SimpleNamespace(encoding=charset)}
         mock_job = SimpleNamespace(log=log.append, is_requested=is_requested, channels=channels)
         reader = tables.TableReader(options, target, lambda it: [it], mock_job)
         rows = reader.read("train", [path], tmp_path)

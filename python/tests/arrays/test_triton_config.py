@@ -22,6 +22,15 @@ def test_a_malformed_file_is_rejected(tmp_path, text, message):
         config.read(tmp_path)
 
 
+def test_invalid_bytes_are_accepted_only_in_comments(tmp_path):
+    path = tmp_path / config.CONFIG_FILE
+    path.write_bytes(b'# K\xf6ln\nname: "a"')
+    assert config.read(tmp_path)["name"] == "a"
+    path.write_bytes(b'\nname: "K\xf6ln"')
+    with pytest.raises(Unusable, match="line 2 is not UTF-8"):
+        config.read(tmp_path)
+
+
 def test_any_number_of_adjacent_strings_are_concatenated(tmp_path):
     (tmp_path / config.CONFIG_FILE).write_text("name: " + "'a' " * 2000)
     assert config.read(tmp_path)["name"] == "a" * 2000

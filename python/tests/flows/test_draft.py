@@ -51,7 +51,7 @@ def run(tmp_path):
         for name, text in {"source": source, "test": test}.items():
             if text:
                 paths[name] = folder / f"{name}.csv"
-                paths[name].write_text(text)
+                paths[name].write_text(text, settings.get("encodings", {}).get(name))
 
         run.model = folder / "model"
         run.model.mkdir()
@@ -59,6 +59,13 @@ def run(tmp_path):
         return prepare(prepare_table, defaults | settings, 0, paths, run.model)
 
     return run
+
+
+def test_declared_encodings_apply_to_both_tables(run):
+    text = "x,y\n" + "".join(f"{it % 7},{'£€'[it % 2]}5\n" for it in range(60))
+    data = run(text, text, encodings={"source": "cp1252", "test": "cp1252"})
+    assert data.classes == ["£5", "€5"] and set(data.test.labels) == {0, 1}
+    assert tomllib.loads(data.file)["source"]["encoding"] == "cp1252"
 
 
 @pytest.mark.parametrize(

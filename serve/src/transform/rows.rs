@@ -64,7 +64,8 @@ fn certain_header<'a>(
     match sample.header.as_deref() {
         Some(row) if sample.is_header_guessed && has_data_cell(row, model) => Ok(None),
         Some(_) if sample.is_header_guessed || sample.is_header_ambiguous => Err(format!(
-            "{}: its first row could be a record or a header: pass `--header yes` or `--header no`",
+            "{}: its first row could be a record or a header: pass `--header yes` or `--header no`, \
+             or resume with `--set header=yes` or `no`",
             sample.name
         )),
         header => Ok(header),
@@ -392,7 +393,7 @@ mod tests {
 
     #[test]
     fn a_first_row_that_may_be_a_header_needs_the_setting() {
-        let question = "pass `--header yes` or `--header no`";
+        let question = "`--header no`, or resume with `--set header=yes` or `no`";
         let reviews = "user,review\nu1,good\n";
         for content in [reviews, "a good film\ndull\n", "a,2020,2021\nb,1,2\nc,3,4\n"] {
             let actual = render_rows(content, json!({}), None);

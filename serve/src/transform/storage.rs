@@ -3,8 +3,8 @@
 //! processes.
 //!
 //! Invariants:
-//! - A key includes the file's version and the split limits, so it always refers to the same
-//!   records.
+//! - A key includes the file's version, the settings' revision and the split limits, so it always
+//!   refers to the same records.
 //! - After saving its last piece of a file, each process checks whether all of the file's pieces
 //!   exist. At least one process therefore finds them all, and writes the output.
 //! - The output is written first, then the marker, and only then are the pieces deleted.
@@ -67,6 +67,9 @@ pub(super) struct InputFile {
     key: String,
     pub(super) bytes: u64,
     etag: String,
+    /// The revision of the settings with which the file is read.
+    #[serde(default)]
+    revision: u32,
     /// The record count, if an earlier generation finished the file.
     #[serde(rename = "done")]
     pub(super) completed_records: Option<u64>,
@@ -81,7 +84,10 @@ impl InputFile {
     }
 
     pub(super) fn id(&self) -> String {
-        digest(&(&self.name, self.bytes, &self.etag))
+        match self.revision {
+            0 => digest(&(&self.name, self.bytes, &self.etag)),
+            revision => digest(&(&self.name, self.bytes, &self.etag, revision)),
+        }
     }
 }
 
@@ -194,6 +200,7 @@ impl TransformStorage {
             key,
             bytes,
             etag,
+            revision: batch.revision,
             completed_records: None,
             saved_pieces: BTreeSet::new(),
         };

@@ -188,7 +188,8 @@ impl<'a> Utf8Reader<'a> {
         let place = self.line.map_or_else(|| "a line".to_owned(), |line| format!("line {line}"));
         let message = format!(
             "{place} is not {}: save the text as UTF-8, or name its encoding (`charset=` in a \
-             content type, `encoding` in a flow or in `--read`)",
+             content type, which `cluster resume --set` can add; `--encoding` for `cluster train`; \
+             `encoding` in a flow or in `--read`)",
             self.decoder.encoding().name()
         );
         io::Error::new(io::ErrorKind::InvalidData, message)

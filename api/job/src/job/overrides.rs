@@ -30,10 +30,18 @@ impl JobSpec {
     /// If a value is not valid, or cannot change.
     pub fn with_overrides(&self, overrides: &[String]) -> Result<Self, JobError> {
         for text in overrides {
+            if let Some((name, content_type)) = content_type_override(text)
+                && let Some(channel) = self.channels.get(name)
+                && changes_only_encoding(channel.content_type.as_deref(), content_type)
+            {
+                continue;
+            }
+
             let section = text.split(['.', '=']).next().unwrap_or_default();
             if !SECTIONS_CHANGEABLE_ON_RESUME.contains(&section) {
                 return Err(JobError::InvalidValue(format!(
-                    "--set {text}: only {} can change when a job is resumed; submit a new job instead",
+                    "--set {text}: only {} and the `charset` in channels.NAME.content_type can \
+                     change when a job is resumed; submit a new job instead",
                     SECTIONS_CHANGEABLE_ON_RESUME.join(", ")
                 )));
             }
@@ -58,6 +66,28 @@ impl JobSpec {
         let spec: Self = document::from_table(table, "the job with --set")?;
         spec.validate()?;
         Ok(Self { requested: self.requested.clone(), ..spec })
+    }
+}
+
+/// Returns the channel's name and the value of `channels.NAME.content_type=VALUE`.
+pub fn content_type_override(text: &str) -> Option<(&str, &str)> {
+    let (path, value) = text.split_once('=')?;
+    let name = path.trim().strip_prefix("channels.")?.strip_suffix(".content_type")?;
+    let unquoted = value.strip_prefix('"').and_then(|rest| rest.strip_suffix('"'));
+    Some((name, unquoted.unwrap_or(value)))
+}
+
+/// Returns whether a new content type differs from the old one only in its `charset`. If there was
+/// none, it may also name the format.
+pub fn changes_only_encoding(old: Option<&str>, new: &str) -> bool {
+    let other_parts = |content_type: &str| -> Vec<String> {
+        let parts = content_type.split(';').map(|part| part.trim().to_owned());
+        parts.filter(|part| !part.to_lowercase().starts_with("charset=")).collect()
+    };
+    let new_parts = other_parts(new);
+    match old {
+        Some(old) => other_parts(old) == new_parts,
+        None => new_parts.len() == 1 && new.contains(';'),
     }
 }
 
@@ -101,6 +131,24 @@ fn apply_override(table: &mut toml::Table, text: &str) -> Result<(), JobError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_the_charset_of_a_content_type_may_change() {
+        let text = "channels.train.content_type=text/csv; charset=cp1252";
+        assert_eq!(content_type_override(text), Some(("train", "text/csv; charset=cp1252")));
+        assert_eq!(content_type_override("channels.train.uri=a.csv"), None);
+
+        for (old, new, expected) in [
+            (None, "text/csv; charset=cp1252", true),
+            (Some("text/csv;label_size=0"), "text/csv; label_size=0; charset=cp1252", true),
+            (Some("text/csv; charset=cp1250"), "text/csv; charset=cp1252", true),
+            (Some("text/csv; label_size=0"), "text/csv; charset=cp1252", false),
+            (None, "text/csv; label_size=0; charset=cp1252", false),
+            (None, "text/libsvm", false),
+        ] {
+            assert_eq!(changes_only_encoding(old, new), expected, "{old:?} {new}");
+        }
+    }
 
     #[test]
     fn very_deep_key_is_rejected() {

@@ -276,14 +276,27 @@ impl Kind for Transform {
         view: &ReconcileView<'_>,
     ) -> Result<(), Rejection> {
         let name = &record.name;
+        let invalid = |problem| Rejection::Invalid(format!("transform `{name}`: {problem}"));
         if let Some(previous) = previous {
             // Reapplying the same spec is allowed. It resets a stopped transform's desired state to
             // running, so that its command can be resumed.
-            let text = format!("transform `{name}` already exists: choose another name");
-            return (previous.spec == record.spec).then_some(()).ok_or(Rejection::Exists(text));
+            if previous.spec == record.spec {
+                return Ok(());
+            }
+
+            // Before it resumes, a transform may also change how its input is read.
+            let mut allowed_spec = previous.spec.clone();
+            allowed_spec.batch.header = record.spec.batch.header;
+            allowed_spec.batch.content_type.clone_from(&record.spec.batch.content_type);
+            let can_resume = matches!(previous.status.phase, Phase::Stopped | Phase::Failed);
+            if !can_resume || allowed_spec != record.spec {
+                let text = format!("transform `{name}` already exists: choose another name");
+                return Err(Rejection::Exists(text));
+            }
+            record.spec.batch.revision = previous.spec.batch.revision.saturating_add(1);
+            return record.spec.validate().map_err(|error| invalid(error.to_string()));
         }
 
-        let invalid = |problem| Rejection::Invalid(format!("transform `{name}`: {problem}"));
         for uri in [&record.spec.batch.data, &record.spec.batch.output] {
             if !uri.starts_with("file:///") && !is_object_uri(uri) {
                 let uri = truncate_for_record(uri);

@@ -184,13 +184,13 @@ pub async fn resume(global: &GlobalArgs, args: &ResumeArgs) -> Result<()> {
     {
         return super::label::resume(global, &client, job, args.follow).await;
     }
-    let id = match transform::find(&client, name).await?.filter(|_| args.overrides.is_empty()) {
+    let id = match transform::find(&client, name).await? {
         Some(transform_record) if args.follow => {
-            transform::resume(&client, transform_record).await?;
+            transform::resume(&client, transform_record, &args.overrides).await?;
             return transform::watch(global, &client, name).await;
         }
         Some(transform_record) => {
-            transform::resume(&client, transform_record).await?;
+            transform::resume(&client, transform_record, &args.overrides).await?;
             print_queued_again(global, name);
             return Ok(());
         }
@@ -442,7 +442,7 @@ async fn resume_unless_done(
     Ok(())
 }
 
-/// Resumes a job or a command, and returns its id. Only jobs accept `overrides`.
+/// Resumes a job or a command, and returns its id. A user's own program accepts no `overrides`.
 async fn resume_with_overrides(
     client: &ClusterClient,
     name: &str,
@@ -464,6 +464,15 @@ async fn spec_with_overrides(
 ) -> Result<Option<api::WorkloadSpec>> {
     if overrides.is_empty() {
         return Ok(None);
+    }
+
+    // An algorithm of a Python library runs as a command.
+    if let Ok(workload) = client.workload(api::records::KIND_WORKLOAD, name).await
+        && let api::WorkloadSpec::Command(mut command) = workload.spec
+        && python::LibraryAlgorithm::from_command(&command).is_some()
+    {
+        python::change_encodings(&mut command, overrides).map_err(CliError::usage)?;
+        return Ok(Some(api::WorkloadSpec::Command(command)));
     }
 
     let job = client.job(name).await?.1.spec;

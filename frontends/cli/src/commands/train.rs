@@ -60,8 +60,8 @@ pub struct TrainArgs {
     /// The name of the model, its pipeline and its endpoint, and of the folder for their files [default: from FILE].
     #[arg(long)]
     name: Option<Name>,
-    /// Also serve the model as an endpoint, with a monitor for drift.
-    #[arg(long)]
+    /// Also serve the model as an endpoint, with a monitor for drift. The monitor needs a table in UTF-8.
+    #[arg(long, conflicts_with = "encoding")]
     deploy: bool,
     /// Only check the table, and write NAME/flow.toml and NAME/pipeline.toml.
     #[arg(long)]

@@ -212,7 +212,8 @@ pub async fn watch(global: &GlobalArgs, client: &ClusterClient, name: &str) -> R
 
     follow::record_outcome(&final_entry).map_err(|error| match record.status.command {
         Some(_) => error.with_hint(format!(
-            "`cluster logs {name}` shows the model output; `cluster resume {name}` continues with the same options"
+            "`cluster logs {name}` shows the model output; `cluster resume {name}` continues with the same options, \
+             unless you add `--set header=yes`, `--set header=no` or `--set content-type=TYPE`"
         )),
         None => error,
     })?;
@@ -243,17 +244,42 @@ pub async fn find(client: &ClusterClient, name: &str) -> Result<Option<RecordOf<
     Ok(is_current.then_some(record))
 }
 
+/// Applies one `--set` of `cluster resume`.
+fn apply_override(batch: &mut BatchConfig, text: &str) -> Result<()> {
+    match text.split_once('=') {
+        Some(("header", "yes")) => batch.header = Some(CsvHeaderMode::Yes),
+        Some(("header", "no")) => batch.header = Some(CsvHeaderMode::No),
+        Some(("header", "repeat")) => batch.header = Some(CsvHeaderMode::Repeat),
+        Some(("content-type" | "content_type", value)) if !value.is_empty() => {
+            batch.content_type = Some(value.to_owned());
+        }
+        _ => {
+            return Err(CliError::usage(format!(
+                "--set {text}: a resumed transform takes only `header=yes`, `header=no`, \
+                 `header=repeat` and `content-type=TYPE`; start a new transform instead"
+            )));
+        }
+    }
+    Ok(())
+}
+
 /// Continues a transform that has failed or was stopped.
-pub async fn resume(client: &ClusterClient, record: RecordOf<Kind>) -> Result<()> {
-    let Record { id, name, spec, status, desired_state: desired, .. } = record;
+pub async fn resume(
+    client: &ClusterClient,
+    record: RecordOf<Kind>,
+    overrides: &[String],
+) -> Result<()> {
+    let Record { id, name, mut spec, status, desired_state: desired, .. } = record;
     let Some(command) = status.command.filter(|_| status.phase != Phase::Succeeded) else {
         let message =
             format!("transform `{id}` has nothing to resume ({}): start another one", status.phase);
         return Err(CliError::new(api::ExitClass::Conflict, message));
     };
 
-    // Applying the spec again clears the stop request.
-    if desired == DesiredState::Stopped && status.phase.is_terminal() {
+    overrides.iter().try_for_each(|text| apply_override(&mut spec.batch, text))?;
+
+    // Applying the spec again also clears the stop request.
+    if (desired == DesiredState::Stopped || !overrides.is_empty()) && status.phase.is_terminal() {
         client.apply::<Kind>(name, &spec, Default::default(), Precondition::Any).await?;
     }
     client.resume(format!("@{command}"), None).await?;

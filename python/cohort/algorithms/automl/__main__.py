@@ -272,6 +272,11 @@ def train(job: Job, scratch: Path) -> None:
         "source" if name == "train" else name: channel.folder
         for name, channel in job.channels.items()
     }
+    settings["encodings"] = {
+        "source" if name == "train" else name: channel.encoding
+        for name, channel in job.channels.items()
+        if channel.encoding
+    }
     saves_model = job.rank == 0 and not settings["draft_only"]
     (scratch / "model").mkdir()
     folder = job.model if saves_model else scratch / "model"

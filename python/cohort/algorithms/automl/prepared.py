@@ -84,14 +84,15 @@ def prepare(
     """Prepares the data, and saves the fitted flow in `folder`.
 
     `paths` locates the flow's tables and the optional `test` table. `prepare_fn` is the tabular or the forecasting
-    implementation.
+    implementation. `settings["encodings"]`, if present, has the declared encodings of those tables.
     """
+    encodings = {name: {"encoding": it} for name, it in settings.get("encodings", {}).items()}
     if not settings["flow"]:
         if not settings["target"]:
             raise InputError(
                 "the hyperparameter `target` is missing: specify the column to predict"
             )
-        source = {"uri": settings["source"] or "table.csv"}
+        source = {"uri": settings["source"] or "table.csv"} | encodings.get("source", {})
         flow = {"target": settings["target"], "seed": seed % 2**32, "source": source}
         return prepare_fn(settings, paths, folder, flow, False, [])
 
@@ -105,6 +106,13 @@ def prepare(
         raise InputError(
             f"{format_list(conflicting_settings)} cannot change an existing flow: edit its steps instead"
         )
+
+    for name, table_settings in {
+        "source": flow.get("source"),
+        **(flow.get("tables") or {}),
+    }.items():
+        if table_settings:
+            table_settings.update(encodings.get(name, {}))
 
     flow["target"] = settings["target"] or flow.get("target")
     if not flow["target"]:
@@ -265,8 +273,9 @@ def prepare_table(
         }
         data.report["example"] = example_request(table, required_columns)
         if "test" in paths:
+            encoding = settings.get("encodings", {}).get("test")
             data.test = separate_test.read_test_table(
-                data, split_columns, paths["test"], folder, may_sample
+                data, split_columns, paths["test"], folder, may_sample, encoding
             )
             separate_test.find_shared_groups(data)
             # A draft stores only the sample of a large table, and would understate the overlap.

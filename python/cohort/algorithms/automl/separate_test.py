@@ -43,6 +43,7 @@ def read_test_table(
     path: Path,
     folder: Path,
     may_sample: Callable[[], bool],
+    encoding: str | None,
 ) -> LabeledRows:
     """Reads a separate test table through the same code path as inference requests."""
     table = split_columns.table
@@ -91,7 +92,12 @@ def read_test_table(
         root = path if path.is_dir() else path.parent
         integer_types = {column: it for column, it in flow.types.items() if it == "integer"}
         cells = reader.read(
-            files_of(path), normalized_csv, root=root, like=input_layout, types=integer_types
+            files_of(path),
+            normalized_csv,
+            root=root,
+            like=input_layout,
+            types=integer_types,
+            encoding=encoding,
         )
         positions = [cells.names.index(it["name"]) for it in tables.needed_columns(flow.inputs)]
         all_labels = (labels for _, labels in labeled_batches())

@@ -15,6 +15,7 @@ Config = dict[str, Any]
 
 CONFIG_FILE = "config.pbtxt"
 TOKEN_PATTERN = re.compile(r"""#.*|"(?:[^"\\\n]|\\.)*"|'(?:[^'\\\n]|\\.)*'|[\w.+-]+|\S""")
+UNDECODED_BYTE_PATTERN = re.compile(r"[\udc80-\udcff]")
 INTEGER_PATTERN = r"-?\d{1,100}"
 CLOSING_BRACKETS = {"{": "}", "<": ">"}
 REPEATED_FIELDS = {"input", "output", "dims", "shape", "step", "versions", "instance_group", "gpus"}
@@ -99,6 +100,10 @@ class TextProtoParser:
         self.remaining_tokens = [
             token for token in TOKEN_PATTERN.finditer(text) if token[0][0] != "#"
         ][::-1]
+        for token in reversed(self.remaining_tokens):
+            if UNDECODED_BYTE_PATTERN.search(token[0]):
+                line = text.count("\n", 0, token.start()) + 1
+                raise Unusable(f"{CONFIG_FILE}, line {line} is not UTF-8: save the file as UTF-8")
 
     def peek(self) -> str:
         return self.remaining_tokens[-1][0] if self.remaining_tokens else ""
@@ -170,7 +175,11 @@ def read(folder: Path, name: str = "") -> Config:
     data = path.read_bytes() if path.exists() else b""
     encoding = "utf-16" if data[:2] in (b"\xff\xfe", b"\xfe\xff") else "utf-8-sig"
     try:
-        parsed = TextProtoParser(data.decode(encoding, "replace")).message()
+        # Like Triton, accept any bytes in a comment.
+        text = data.decode(encoding, "surrogateescape")
+        parsed = TextProtoParser(text).message()
+    except UnicodeDecodeError:
+        raise Unusable(f"{CONFIG_FILE} is damaged UTF-16: save it as UTF-8") from None
     except RecursionError:
         raise Unusable(f"{CONFIG_FILE} has too many levels of braces: close each of them") from None
 

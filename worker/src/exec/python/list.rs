@@ -360,34 +360,46 @@ pub(super) fn read_text(file: &Path) -> io::Result<String> {
 
     let add_path_to_error =
         |error: io::Error| io::Error::new(error.kind(), format!("`{}`: {error}", file.display()));
-    read_bytes().map(|bytes| decode(&bytes)).map_err(add_path_to_error)
+    read_bytes().and_then(|bytes| decode(&bytes)).map_err(add_path_to_error)
 }
 
-/// Decodes by byte order mark, or else as UTF-8 with a fallback to Latin-1. An encoding declaration
-/// in the file is ignored, because encodings differ only in characters that package names never
-/// contain.
-fn decode(bytes: &[u8]) -> String {
-    let decode_utf16 = |rest: &[u8], convert_unit: fn([u8; 2]) -> u16| {
+/// Decodes by byte order mark, or else as UTF-8.
+fn decode(bytes: &[u8]) -> io::Result<String> {
+    let decode_utf16 = |rest: &[u8], convert_unit: fn([u8; 2]) -> u16| -> Option<String> {
         let units: Vec<u16> = rest.as_chunks().0.iter().copied().map(convert_unit).collect();
-        String::from_utf16_lossy(&units)
+        String::from_utf16(&units).ok().filter(|_| rest.len().is_multiple_of(2))
     };
-    let decode_utf32 = |rest: &[u8], convert_unit: fn([u8; 4]) -> u32| {
+    let decode_utf32 = |rest: &[u8], convert_unit: fn([u8; 4]) -> u32| -> Option<String> {
         let units = rest.as_chunks().0.iter().copied().map(convert_unit);
         units
-            .map(|convert_unit| char::from_u32(convert_unit).unwrap_or(char::REPLACEMENT_CHARACTER))
-            .collect()
+            .map(char::from_u32)
+            .collect::<Option<String>>()
+            .filter(|_| rest.len().is_multiple_of(4))
     };
 
-    match bytes {
+    let text = match bytes {
         [0xFF, 0xFE, 0, 0, rest @ ..] => decode_utf32(rest, u32::from_le_bytes),
         [0, 0, 0xFE, 0xFF, rest @ ..] => decode_utf32(rest, u32::from_be_bytes),
         [0xFF, 0xFE, rest @ ..] => decode_utf16(rest, u16::from_le_bytes),
         [0xFE, 0xFF, rest @ ..] => decode_utf16(rest, u16::from_be_bytes),
-        [0xEF, 0xBB, 0xBF, rest @ ..] | rest => match str::from_utf8(rest) {
-            Ok(text) => text.to_owned(),
-            Err(_) => rest.iter().copied().map(char::from).collect(),
-        },
+        [0xEF, 0xBB, 0xBF, rest @ ..] | rest => return decode_utf8(rest),
+    };
+    text.ok_or_else(|| io::Error::other("it is damaged UTF-16 or UTF-32: save it as UTF-8"))
+}
+
+/// Accepts invalid bytes only in comments, where they have no effect. They are read as Latin-1.
+fn decode_utf8(bytes: &[u8]) -> io::Result<String> {
+    let mut text = String::new();
+    for chunk in bytes.utf8_chunks() {
+        text.push_str(chunk.valid());
+        let line = text.rsplit(['\n', '\r']).next().unwrap_or_default();
+        if !chunk.invalid().is_empty() && !COMMENT_PATTERN.is_match(line) {
+            let number = text.split('\n').count();
+            return Err(io::Error::other(format!("line {number} is not UTF-8: save it as UTF-8")));
+        }
+        text.extend(chunk.invalid().iter().copied().map(char::from));
     }
+    Ok(text)
 }
 
 #[cfg(test)]
@@ -479,8 +491,12 @@ mod tests {
             encode_utf32(u32::to_be_bytes),
         ];
         for bytes in encodings {
-            assert_eq!(decode(&bytes), "a # é\r\n");
+            assert_eq!(decode(&bytes).expect("text"), "a # é\r\n");
         }
+
+        let error = decode(b"a # b\n./caf\xE9\n").expect_err("not in a comment");
+        assert!(error.to_string().starts_with("line 2 is not UTF-8"), "{error}");
+        assert!(decode(b"\xFF\xFEa\0b").is_err());
     }
 
     #[test]
