@@ -112,6 +112,16 @@ fn each_record_is_predicted_once_and_bad_records_are_reported() {
     assert_eq!(read("in/out/a.csv.out").expect("written"), "2\n");
     assert_eq!(read("in/out/more/b.csv.out").expect("written"), "3\n");
 
+    // With another header setting, the files that were complete are predicted again.
+    write("in/a.csv", "1,1\n3,1\n");
+    write("in/more/b.csv", "id,2020\n1,5\n");
+    let output = run_line("transform sum --data in --output in/out --name unsure");
+    assert!(output.code != 0 && output.stderr.contains("`--set header=yes`"), "{output:?}");
+    run_line("resume unsure --set records=1").expect_code(2);
+    run_line("resume unsure --set header=yes --follow").expect_code(0);
+    assert_eq!(read("in/out/a.csv.out").expect("written"), "4\n");
+    assert_eq!(read("in/out/more/b.csv.out").expect("written"), "6\n");
+
     // `--join` appends a built-in algorithm's response to each row as extra columns. This also
     // works for a spreadsheet export with a title row, semicolons and decimal commas.
     write("rows.csv", "x;y;kind\n0,5;1;a\n9,5;1;b\n");

@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import sys
 import tempfile
 from collections.abc import Mapping
@@ -91,7 +92,15 @@ def check_header(flow: Settings, name: str, frame: Frame) -> None:
     """Rejects a table of only strings, unless the flow shows that its first row has the names of its columns."""
     is_guessed = any(note.endswith(GUESSED_HEADER_NOTE) for note in frame.notes)
     flow_text = json.dumps(flow)
-    if is_guessed and not any(json.dumps(column) in flow_text for column in frame.columns):
+    step_values = [it for step in flow.get("steps") or () for it in step.values()]
+    steps_text = json.dumps(step_values, ensure_ascii=False)
+
+    def is_named(column: str) -> bool:
+        # A step can also name a column inside an SQL expression.
+        in_expression = re.search(rf"(?<!\w){re.escape(column)}(?!\w)", steps_text)
+        return json.dumps(column) in flow_text or in_expression is not None
+
+    if is_guessed and not any(map(is_named, frame.columns)):
         raise InputError(
             f"table `{name}`: its first row ({format_list(list(frame.columns))}) could be a record "
             "or a header: set the table's `header` to true or false"
