@@ -265,10 +265,15 @@ impl CommandSpec {
     pub const PROFILE_LEVEL: u32 = 9;
     /// The level from which ranks multiply in FP8.
     pub const FP8_LEVEL: u32 = 9;
+    /// The level from which a transform can resume with another header setting or content type.
+    pub const REVISED_TRANSFORM_LEVEL: u32 = 9;
 
     /// Returns the protocol level that a worker needs to read this spec. A worker with a lower
     /// level would fail to read the spec and disconnect, so the leader does not send it such tasks.
     pub fn level(&self) -> u32 {
+        if self.transform.as_ref().is_some_and(|work| work.batch.revision > 0) {
+            return Self::REVISED_TRANSFORM_LEVEL;
+        }
         if !self.added_modules().is_empty() || self.module() == Some(FOLLOW_MODULE) {
             return Self::DATA_ENGINE_LEVEL;
         }
