@@ -14,7 +14,8 @@ fn every_command_operation_and_route_obeys_the_roles() {
     let folder = new_scratch_dir();
     write_small_job(&folder, "");
     // The test's endpoint never gets a replica, so requests should not wait for one.
-    let _cluster_process = cluster_up_with_config(&folder, "[http]\nwait = \"1ms\"\n", 2);
+    let config = "[coordinator]\nrefuse_ignored_protections = false\n[http]\nwait = \"1ms\"\n";
+    let _cluster_process = cluster_up_with_config(&folder, config, 2);
 
     let mut script_command = Command::new(python);
     script_command
