@@ -7,7 +7,7 @@
 use std::borrow::Cow;
 
 use api::ids::{ModelId, Name};
-use api::records::AnyRecord;
+use api::records::{AnyRecord, RecordRef};
 use api::spec::WorkloadSpec;
 use serde_json::Value;
 
@@ -47,6 +47,9 @@ pub struct KindHooks {
     /// Called with the old and new status when the named record's status changes. If the hook
     /// writes other records, the records that depend on them are not reconciled as a result.
     pub(crate) on_reconciled: fn(&mut DecisionBuilder, &Records, &Name, [&Value; 2], Millis),
+    /// Called with the record and the specification of its child, which may be updated, when that
+    /// child resumes.
+    pub(crate) on_child_resumed: fn(&Records, &RecordRef, &mut WorkloadSpec),
     /// Called when a user wants to delete the named record immediately, instead of once it is no
     /// longer used.
     pub(crate) check_unused: fn(&ReconcileView<'_>, &str) -> HookResult,
@@ -92,6 +95,7 @@ impl KindHooks {
         served_models: |_| Vec::new(),
         on_applied: |_, _, _| Ok(()),
         on_reconciled: |_, _, _, _, _| (),
+        on_child_resumed: |_, _, _| (),
         check_unused: |_, _| Ok(()),
         on_delete: |_, _, _| Ok(()),
         on_removed: |_, _, _, _| (),

@@ -13,8 +13,9 @@ use api::ids::{ModelId, Name};
 use api::job::RankCount;
 use api::protocol::events::ModelArtifact;
 use api::protocol::session::ExitCause;
-use api::records::{DesiredState, KIND_MODEL, Phase, Workload};
+use api::records::{DesiredState, KIND_MODEL, Phase, RecordRef, Workload};
 use api::resources::{InstanceType, TaskResources};
+use api::spec::WorkloadSpec;
 use api::spec::buckets::{SelectionRule, is_object_uri};
 use api::spec::command::{CommandSpec, KIND_COMMAND};
 use api::spec::limit::TimeLimit;
@@ -34,6 +35,7 @@ use super::model::{self, Model, ModelState};
 use super::view::ReconcileView;
 use crate::decision::Rejection;
 use crate::kinds::task::TaskType;
+use crate::records::Records;
 use crate::text::{format_count, truncate_for_record};
 
 /// Maximum number of instances. Each one reports its progress to the command's record.
@@ -242,6 +244,18 @@ fn transform_using(view: &ReconcileView<'_>, model: &ModelId) -> Option<Name> {
     running.find(|record| record.spec.model == model).map(|record| record.name)
 }
 
+/// Passes on a header setting or content type that has changed while the transform was stopped.
+fn revise_command(records: &Records, transform: &RecordRef, child: &mut WorkloadSpec) {
+    if let WorkloadSpec::Command(command) = child
+        && let Some(work) = &mut command.transform
+        && let Ok(Some((_, transform))) =
+            records.read::<RecordOf<Transform>>(KIND_TRANSFORM, &transform.id)
+        && transform.spec.batch.revision != work.batch.revision
+    {
+        work.batch = transform.spec.batch;
+    }
+}
+
 impl Kind for Transform {
     const NAME: &'static str = KIND_TRANSFORM;
     const COLUMNS: &'static [&'static str] =
@@ -252,6 +266,7 @@ impl Kind for Transform {
     ];
     const HOOKS: &'static KindHooks = &KindHooks {
         find_model_dependent: transform_using,
+        on_child_resumed: revise_command,
         served_models: |transform| {
             Vec::from_iter(transform.spec["model"].as_str().map(str::to_owned))
         },

@@ -5,7 +5,6 @@ use api::records::{DesiredState, KIND_CHECKPOINT, KIND_JOB, Phase, RecordRef};
 use api::spec::WorkloadSpec;
 use api::spec::address;
 use api::spec::command::KIND_COMMAND;
-use api::spec::transform::KIND_TRANSFORM;
 use api::{JobSpec, fingerprint};
 
 use super::Leader;
@@ -16,8 +15,7 @@ use super::policy::validate_and_resolve_spec;
 use super::time_limits::reset_limits;
 use crate::decision::Rejection;
 use crate::draft::DecisionBuilder;
-use crate::kinds::transform::Transform;
-use crate::kinds::{Envelope, RecordOf};
+use crate::kinds::{self, Envelope};
 use crate::permissions;
 use crate::records::Records;
 
@@ -173,15 +171,8 @@ impl Leader {
             record.spec = spec;
         }
 
-        // A transform's header setting and content type can change while it is not running.
-        if let WorkloadSpec::Command(command) = &mut record.spec
-            && let Some(work) = &mut command.transform
-            && let Some(parent) = workload.parent.as_ref().filter(|it| it.kind == KIND_TRANSFORM)
-            && let Ok(Some((_, transform))) =
-                records.read::<RecordOf<Transform>>(KIND_TRANSFORM, &parent.id)
-            && transform.spec.batch.revision != work.batch.revision
-        {
-            work.batch = transform.spec.batch;
+        if let Some(parent) = &workload.parent {
+            (kinds::hooks_for(&parent.kind).on_child_resumed)(records, parent, &mut record.spec);
         }
 
         self.scheduler.check_quota(workload.project(), &record.spec, None)?;
