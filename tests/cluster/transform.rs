@@ -113,7 +113,7 @@ fn each_record_is_predicted_once_and_bad_records_are_reported() {
     assert_eq!(read("in/out/more/b.csv.out").expect("written"), "3\n");
 
     // With another header setting, the files that were complete are predicted again.
-    write("in/a.csv", "1,1\n3,1\n");
+    write("in/a.csv", "1,2\n3,1\n");
     write("in/more/b.csv", "id,2020\n1,5\n");
     let output = run_line("transform sum --data in --output in/out --name unsure");
     assert!(output.code != 0 && output.stderr.contains("`--set header=yes`"), "{output:?}");

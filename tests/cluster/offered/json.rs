@@ -183,7 +183,7 @@ impl FieldCollector<'_> {
         });
         self.run("undrain", "w1");
 
-        let mut pool = self.start("capacity", "--min 1 --max 1 true");
+        let mut pool = self.start("capacity", "--share-token --min 1 --max 1 true");
         pool.wait_for("a machine", |event| event["event"] == "started");
         pool.signal(Signal::SIGTERM);
         self.record_output("capacity", &pool.finish().expect_code(0));

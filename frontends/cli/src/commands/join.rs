@@ -134,7 +134,10 @@ pub(super) async fn create_invitation(
     }
     let spec =
         InvitationSpec { expires_ms, max_uses: uses, use_count: 0, gives_identity, certificates };
-    client.apply::<team::Invitation>(id, &spec, BTreeMap::new(), Precondition::Absent).await?;
+    // The leader deletes an expired invitation's record at once.
+    if validity.as_millis() > 0 {
+        client.apply::<team::Invitation>(id, &spec, BTreeMap::new(), Precondition::Absent).await?;
+    }
 
     let tls = authority.map(|(ca_pem, authority)| {
         authority
