@@ -279,13 +279,15 @@ impl SavedFiles {
         }
 
         // Hold back the changed files that may be incomplete.
-        let open_files = match (exits, changed.is_empty()) {
+        let mut open_files = match (exits, changed.is_empty()) {
             (None, false) => OpenFiles::collect(|_, _| true),
             _ => OpenFiles::default(),
         };
+        let mut changed_inodes = BTreeSet::new();
         changed.retain(|(path, modified_at)| {
             let Ok(metadata) = fs::metadata(locations.locate(path)) else { return true };
             let inode = (metadata.dev(), metadata.ino());
+            changed_inodes.insert(inode);
             match exits {
                 None if is_copy(path) => false,
                 None => {
@@ -301,6 +303,10 @@ impl SavedFiles {
                 ),
             }
         });
+
+        // A later checkpoint can get the inode of an unrelated file that is open now and then
+        // deleted. It must not count as incomplete.
+        open_files.rewritten.retain(|inode| changed_inodes.contains(inode));
 
         let mut incomplete: Vec<String> = changed.into_iter().map(|(path, _)| path).collect();
         if let Some(sole_checkpoint) =
