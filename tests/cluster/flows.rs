@@ -30,7 +30,7 @@ fn an_invalid_flow_is_rejected() {
         ("source.uri=postgresql://me:hunter2@127.0.0.1/shop", "cannot contain a password"),
         ("source.secret=PGPASSWORD", "--secret PGPASSWORD"),
         ("source.delimeter=;", "did you mean `delimiter`"),
-        ("source.uri=data.csv --output .", "would write into its table `source`"),
+        ("source.uri=data.csv --output .", "would write into its input table `source`"),
     ] {
         let stderr = run_cli(&format!("flow run flow.toml --set {setting}")).expect_code(2).stderr;
         assert!(stderr.contains(expected) && !stderr.contains("hunter2"), "{stderr}");
@@ -131,7 +131,10 @@ fn a_flow_prepares_the_training_data_and_the_requests() {
         "tables --data source=linked",
     ] {
         let rejection = run_cli(&format!("flow run whole.toml --output {paths}"));
-        assert!(rejection.stderr.contains("would write into its table `source`"), "{rejection:?}");
+        assert!(
+            rejection.stderr.contains("would write into its input table `source`"),
+            "{rejection:?}"
+        );
     }
 
     fs::write(example_dir.join("pipeline.toml"), PIPELINE).expect("written");

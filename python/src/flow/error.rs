@@ -56,7 +56,7 @@ pub enum FlowError {
         name: String,
     },
     /// The output would be written into an input table.
-    #[error("the flow would write into its table `{name}`: choose another output folder")]
+    #[error("the flow would write into its input table `{name}`: choose another output folder")]
     OutputOverlapsInput {
         /// The table's name.
         name: String,

@@ -187,9 +187,9 @@ impl<'a> Utf8Reader<'a> {
     fn invalid_bytes_error(&self) -> io::Error {
         let place = self.line.map_or_else(|| "a line".to_owned(), |line| format!("line {line}"));
         let message = format!(
-            "{place} is not {}: save the text as UTF-8, or name its encoding (`charset=` in a \
-             content type, which `cluster resume --set` can add; `--encoding` for `cluster train`; \
-             `encoding` in a flow or in `--read`)",
+            "{place} is not {}: save the text as UTF-8, or name its encoding (a content type \
+             such as `text/csv; charset=cp1252`, which `cluster resume --set` can also add; \
+             `--encoding` for `cluster train`; `encoding` in a flow or in `--read`)",
             self.decoder.encoding().name()
         );
         io::Error::new(io::ErrorKind::InvalidData, message)

@@ -27,19 +27,21 @@ impl JobSpec {
             ));
         }
         let precision = self.resources.precision;
-        if matches!(precision, Precision::Tf32 | Precision::Fp8)
-            && self.resources.device != DeviceKind::Cuda
-        {
-            return fail(format!(
-                "resources.precision = \"{precision}\" needs resources.device = \"cuda\"; the CPU \
-                 supports \"f32\" and \"bf16\""
-            ));
-        }
         if precision == Precision::Fp8 && self.algorithm != "transformer" {
             return fail(format!(
                 "resources.precision = \"fp8\" is for the algorithm `transformer`, not `{}`: use \
                  \"bf16\"",
                 self.algorithm
+            ));
+        }
+        // An omitted device is checked once it has been chosen.
+        if matches!(precision, Precision::Tf32 | Precision::Fp8)
+            && self.resources.device != DeviceKind::Cuda
+            && !self.unset.device
+        {
+            return fail(format!(
+                "resources.precision = \"{precision}\" needs resources.device = \"cuda\"; the CPU \
+                 supports \"f32\" and \"bf16\""
             ));
         }
 

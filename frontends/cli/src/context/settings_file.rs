@@ -16,7 +16,38 @@ const CHOICE_HINT: &str = "pass `--config cluster.toml` to use the file, or `--c
 pub fn find_settings_file(cluster_dir: Option<&Path>) -> Result<Option<PathBuf>> {
     let previous = cluster_dir.and_then(|dir| ClusterAccess::read(dir).ok());
     let uid = nix::unistd::geteuid().as_raw();
-    check_settings_file(Path::new(SETTINGS_FILE), uid, previous.as_ref())
+    let file = check_settings_file(Path::new(SETTINGS_FILE), uid, previous.as_ref())?;
+    if let (None, Some(dir), Some(previous)) = (&file, cluster_dir, &previous) {
+        check_default_store(dir, previous)?;
+    }
+    Ok(file)
+}
+
+/// Refuses the default settings for a cluster whose last start took its store from a file.
+fn check_default_store(cluster_dir: &Path, previous: &ClusterAccess) -> Result<()> {
+    let Some(file) = &previous.config else { return Ok(()) };
+    let has_own_store = match ClusterConfig::load(file) {
+        Ok(config) => !config.store.uri.is_empty(),
+        // Without the file, only a store that is elsewhere shows that it was configured.
+        Err(_) => {
+            let mut defaults = ClusterConfig::default();
+            defaults.cluster.dir = cluster_dir.to_owned();
+            defaults.store_uri() != previous.store_uri
+        }
+    };
+    if !has_own_store {
+        return Ok(());
+    }
+
+    let file = file.display();
+    let message = format!(
+        "this cluster last ran with `{file}` and the store `{}`, but would now use the default store",
+        previous.store_uri
+    );
+    Err(CliError::usage(message).with_hint(format!(
+        "pass `--config {file}`, or `--config /dev/null` if you have moved the store to the \
+         cluster's folder"
+    )))
 }
 
 /// Decides whether the user `uid` starts a cluster with `path`. `previous` is from its last start.
@@ -49,8 +80,8 @@ fn check_settings_file(
         && store_uri != previous.store_uri
     {
         let message = format!(
-            "`{}` sets store.uri to `{store_uri}`, but this cluster has run without that file, and \
-             its checkpoints and models are in `{}`",
+            "`{}` sets store.uri to `{store_uri}`, but this cluster last ran without that file, \
+             with the store `{}`",
             path.display(),
             previous.store_uri
         );
@@ -88,5 +119,22 @@ mod tests {
         assert!(check(Some(&previous)).is_err_and(|message| message.contains("file:///old")));
         previous.config = Some(path.clone());
         assert_eq!(check(Some(&previous)), Ok(Some(path.clone())));
+    }
+
+    #[test]
+    fn a_cluster_with_a_configured_store_does_not_fall_back_to_the_default_one() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let path = folder.path().join(SETTINGS_FILE);
+        let is_accepted = |store_uri: &str| {
+            let config = Some(path.clone());
+            let previous =
+                ClusterAccess { store_uri: store_uri.into(), config, ..ClusterAccess::default() };
+            check_default_store(folder.path(), &previous).is_ok()
+        };
+        assert!(!is_accepted("s3://ours/store"));
+        assert!(is_accepted(&format!("file://{}/store", folder.path().display())));
+
+        std::fs::write(&path, "[store]\nuri = 's3://ours/store'\n").expect("written");
+        assert!(!is_accepted("s3://ours/store"));
     }
 }

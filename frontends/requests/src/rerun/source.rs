@@ -143,7 +143,8 @@ pub fn linked_output_warning(id: &str) -> String {
     format!(
         "the files that `{id}` writes in its working folder only go to `runs/{id}/source` in the \
          worker's folder, such as `.cohort/worker-w1`, and are deleted later: copy them from \
-         there, or write to CLUSTER_OUTPUT_DIR"
+         there, or write to CLUSTER_OUTPUT_DIR; files older than the original run are linked, so a \
+         write to them changes yours"
     )
 }
 
