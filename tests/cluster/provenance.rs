@@ -169,7 +169,8 @@ fn a_rerun_of_a_command_has_the_same_code_and_packages() {
 
     let differences = compare_runs(&dir, &["first", "again"]);
     let names = differences.as_object().expect("lines").keys().filter(|it| !it.starts_with("cost"));
-    assert_eq!(Vec::from_iter(names), ["parameters depth", "source repeats"]);
+    // The rerun's source also has copies of the newer wheels.
+    assert_eq!(Vec::from_iter(names), ["parameters depth", "source digest", "source repeats"]);
     assert_eq!(compare_runs(&dir, &["again"])["source git commit"], json!([commit_hash]));
 
     write("notes", "with different notes");
