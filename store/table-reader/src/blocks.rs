@@ -4,7 +4,7 @@ use std::io::{BufRead, Read};
 
 use encoding_rs::UTF_8;
 
-use crate::decoded::Utf8Reader;
+use crate::decoded::{Utf8Reader, count_lines};
 use crate::extent::{BAD_BOUNDARY, Extent};
 use crate::part::{MAX_ROW_BYTES, RowBlock, TablePart, read_error_message};
 use crate::source::{TableFormat, read_error};
@@ -53,13 +53,6 @@ impl TablePart {
             has_line_breaks: false,
         })
     }
-}
-
-pub(crate) fn count_lines(text: &[u8]) -> u64 {
-    // Summing in `u8` chunks lets the compiler vectorize.
-    text.chunks(255)
-        .map(|it| u64::from(it.iter().fold(0_u8, |count, byte| count + u8::from(*byte == b'\n'))))
-        .sum()
 }
 
 /// Splits a file's text into blocks.

@@ -6,7 +6,6 @@ use std::io::{self, BufRead, Read};
 use encoding_rs::{Decoder, DecoderResult, Encoding, UTF_8};
 use serde::{Deserialize, Serialize};
 
-use crate::blocks::count_lines;
 use crate::encoding::{find_encoding, is_binary};
 
 const BUFFER_BYTES: u64 = 1 << 16;
@@ -222,6 +221,13 @@ impl Read for Utf8Reader<'_> {
         self.consume(bytes);
         Ok(bytes)
     }
+}
+
+pub(crate) fn count_lines(text: &[u8]) -> u64 {
+    // Summing in `u8` chunks lets the compiler vectorize.
+    text.chunks(255)
+        .map(|it| u64::from(it.iter().fold(0_u8, |count, byte| count + u8::from(*byte == b'\n'))))
+        .sum()
 }
 
 #[cfg(test)]

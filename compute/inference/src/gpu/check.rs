@@ -4,6 +4,7 @@
 use cuda::{Gpu, Source};
 
 use super::backend::GpuBackend;
+use super::product::max_relative_error;
 use crate::random_model::{RandomModelSpec, VOCAB_SIZE};
 use crate::{Backend, HeadLayout, Model, PAGE_TOKENS, SequenceChunk, WeightFormat};
 
@@ -152,13 +153,6 @@ fn compare_with_cpu(
         step += 1;
     }
     Ok(error)
-}
-
-/// Returns the largest difference relative to the RMS of `expected`. NaN counts as infinity.
-pub(super) fn max_relative_error(actual: &[f32], expected: &[f32]) -> f32 {
-    let rms = (expected.iter().map(|x| x * x).sum::<f32>() / expected.len() as f32).sqrt();
-    let errors = actual.iter().zip(expected).map(|(a, b)| (a - b).abs() / rms);
-    errors.map(|error| if error.is_nan() { f32::INFINITY } else { error }).fold(0.0, f32::max)
 }
 
 #[cfg(test)]

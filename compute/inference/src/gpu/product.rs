@@ -5,7 +5,6 @@ use std::ops::Range;
 use cuda::{Argument, Buffer, Gpu, Grid, Source};
 use half::bf16;
 
-use super::check::max_relative_error;
 use crate::random_model::DeterministicRng;
 use crate::{Matrix, WeightFormat};
 
@@ -235,4 +234,11 @@ fn verify_tensor_core_kernels(gpu: Gpu, format: WeightFormat) -> Result<(), Stri
     } else {
         Ok(())
     }
+}
+
+/// Returns the largest difference relative to the RMS of `expected`. NaN counts as infinity.
+pub(super) fn max_relative_error(actual: &[f32], expected: &[f32]) -> f32 {
+    let rms = (expected.iter().map(|x| x * x).sum::<f32>() / expected.len() as f32).sqrt();
+    let errors = actual.iter().zip(expected).map(|(a, b)| (a - b).abs() / rms);
+    errors.map(|error| if error.is_nan() { f32::INFINITY } else { error }).fold(0.0, f32::max)
 }
