@@ -4,6 +4,10 @@
 // a key's are 8 features of a token, and a value's are 8 tokens of a feature. `places` has two numbers for each row:
 // where the pages of its sequence begin among `pages`, and its position.
 
+// Without the number of blocks, the compiler spills registers to fit more of them.
+#undef KERNEL
+#define KERNEL extern "C" __global__ void __launch_bounds__(512, 1)
+
 constexpr int PAGE = 16;
 // A block of attention has up to TILE queries, and reads SPAN keys at a time. Span s belongs to share s % SHARES, whatever
 // the length of the text, so that the order of a query's sums depends only on its position.
