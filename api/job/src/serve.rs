@@ -36,8 +36,8 @@ pub struct ServeSection {
 impl ServeSection {
     /// The default batch size.
     pub const BATCH: u32 = 32;
-    /// The same for a language model on a GPU, where a step takes about as long for one sequence as
-    /// for a hundred.
+    /// The default for a language model on a GPU. There, a step takes about as long for one
+    /// sequence as for a hundred.
     pub const GPU_GENERATION_BATCH: u32 = 256;
 
     /// Returns `batch_max`, or `default` if it is not set.

@@ -42,7 +42,7 @@ pub struct CacheBudget {
     pub recommended_bytes: usize,
 }
 
-/// What a step gives for one token.
+/// A step's result for one token: its logits, the next token, or both.
 #[derive(Debug)]
 pub struct Prediction<'a> {
     /// The logit of each vocabulary token, which the caller may modify. Empty if the backend has

@@ -25,7 +25,7 @@ pub(super) fn applies_to(gpu: Gpu, widths: [usize; 2]) -> bool {
     gpu.precision() == Precision::Fp8 && widths.iter().all(|it| it.is_multiple_of(ROW_ALIGNMENT))
 }
 
-/// What a layer's forward pass keeps for its backward pass.
+/// The quantised matrices that a layer's backward pass multiplies.
 #[derive(Clone, Debug)]
 pub(super) struct Fp8Products {
     /// `[inputs, rows]`.
