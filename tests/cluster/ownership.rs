@@ -168,7 +168,7 @@ fn uris_follow_a_manually_moved_store_but_not_a_misconfigured_one() {
     // Move the store once with roles off, and once with roles on.
     for (previous_dir, dir) in [("first", "second"), ("second", "third")] {
         fs::rename(folder.join(previous_dir), folder.join(dir)).expect("moved");
-        let cluster = cluster_up(&folder.join(dir), &[]);
+        let cluster = cluster_up(&folder.join(dir), &["--config", "/dev/null"]);
         assert_eq!(
             [recorded_rows_uri(dir, "live"), recorded_rows_uri(dir, "archived")],
             [rows_uri(dir), rows_uri(dir)]
