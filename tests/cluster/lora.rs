@@ -236,8 +236,10 @@ fn adapters_are_added_merged_and_validated() {
     assert_rejected(predict_with_adapter("less", "mine"), "`mine` has been removed");
 
     std::fs::write(peft_dir.join("chat_template.jinja"), "{{ messages }}").expect("written");
-    let output = adapt(&["less", "--add", &adapter_arg]).expect_code(0).stderr;
-    assert!(output.contains("its chat template"), "{output}");
+    let refusal = adapt(&["less", "--add", &adapter_arg]).expect_code(2);
+    assert!(refusal.stderr.contains("its chat template"), "{refusal:?}");
+    adapt(&["less", "--add", &adapter_arg, "--ignore-files"]).expect_code(0);
+    std::fs::remove_file(peft_dir.join("chat_template.jinja")).expect("removed");
     predict_with_adapter("less", "mine").expect_code(0);
 
     let file = format!("{adapter_arg}/adapter_model.safetensors");

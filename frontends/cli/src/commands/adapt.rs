@@ -43,6 +43,10 @@ pub struct AdaptArgs {
     /// Add adapters even if they were trained on another model with the same shapes.
     #[arg(long)]
     ignore_base: bool,
+    /// Add adapters even if they come with extra weights, or with another tokenizer or chat
+    /// template. These are not used.
+    #[arg(long)]
+    ignore_files: bool,
 }
 
 fn parse_named_source(text: &str) -> Result<(String, String), &'static str> {
@@ -83,7 +87,19 @@ pub async fn adapt(global: &GlobalArgs, args: &AdaptArgs) -> Result<()> {
             _ => {}
         }
 
-        adapter.warnings.iter().for_each(|warning| eprintln!("warning: `{source}`: {warning}"));
+        if !adapter.mismatches.is_empty() && !args.ignore_files {
+            let message = format!(
+                "the adapter `{source}` may not respond as it did in training: {}",
+                adapter.mismatches.join("; ")
+            );
+            let hint = "merge the adapter into the model that it was trained on and import the \
+                        result with these files, or add --ignore-files to go without them";
+            return Err(CliError::usage(message).with_hint(hint));
+        }
+
+        for warning in adapter.mismatches.iter().chain(&adapter.warnings) {
+            eprintln!("warning: `{source}`: {warning}");
+        }
         model.add(name, adapter)?;
     }
 

@@ -30,7 +30,9 @@ pub struct DetachedAdapter {
     pub(super) base: BaseIdentity,
     /// The values of the LoRA factors `a` and `b`, for each adapted linear layer in turn.
     pub(super) values: Vec<Vec<f32>>,
-    /// Warnings about accompanying files and settings that are ignored.
+    /// Accompanying files and settings that are ignored, although the responses depend on them.
+    pub mismatches: Vec<String>,
+    /// Warnings about the other accompanying files and settings that are ignored.
     pub warnings: Vec<String>,
 }
 
@@ -130,8 +132,10 @@ impl AdapterEditor {
     /// If the adapter is corrupt, has another model's shapes, or uses an unsupported feature.
     pub fn read_peft(&self, folder: &Path) -> Result<DetachedAdapter, AlgorithmError> {
         let detached_adapter = peft::read_adapter(folder, &self.parameters.architecture)?;
+        let unused = adapter_warnings::for_folder(folder, &self.parameters);
         Ok(DetachedAdapter {
-            warnings: adapter_warnings::for_folder(folder, &self.parameters),
+            mismatches: unused.mismatches,
+            warnings: unused.warnings,
             ..detached_adapter
         })
     }
@@ -169,8 +173,14 @@ impl AdapterEditor {
 
         let specs = pairs.iter().flat_map(|pair| [&pair.a, &pair.b]);
         let values = specs.map(|spec| other.read_values(spec)).collect::<Result<_, _>>()?;
-        let warnings = adapter_warnings::for_model(&other.parameters, &self.parameters);
-        Ok(DetachedAdapter { adapter: adapter.clone(), base: other.identity(), values, warnings })
+        let unused = adapter_warnings::for_model(&other.parameters, &self.parameters);
+        Ok(DetachedAdapter {
+            adapter: adapter.clone(),
+            base: other.identity(),
+            values,
+            mismatches: unused.mismatches,
+            warnings: unused.warnings,
+        })
     }
 
     /// Returns whether an adapter is known to have been trained on this model.

@@ -1,6 +1,6 @@
-//! Warns when an adapter's tokenizer, chat template or generation settings differ from the base
-//! model's. Serving always uses the base model's versions, so the adapter may behave differently
-//! than it did in training.
+//! Compares an adapter's tokenizer, chat template and generation settings with the base model's.
+//! Serving always uses the base model's versions, so a difference can make the adapter behave
+//! differently than it did in training.
 
 use std::path::Path;
 
@@ -27,20 +27,25 @@ const KNOWN_FILE_PREFIXES: [&str; 21] = [
     "config.json", "eval_results", "events.out.", "generation_config.json", "merges.txt", "special_tokens_map.json", "tokenizer.json",
     "tokenizer.model", "tokenizer_config.json", "train_results", "trainer_", "training_", "vocab.json",
 ];
-const MERGE_HINT: &str = "to use it, merge the adapter with PEFT's `merge_and_unload`, save the result with \
-                     these files, and import that";
 
-fn mismatch_warning(subject: &str) -> String {
-    format!(
-        "{subject} differs from the model's and is not used, so the adapter may behave differently than in training"
-    )
+/// What comes with an adapter, but is not used.
+#[derive(Debug)]
+pub(super) struct UnusedAdapterFiles {
+    /// Differences that would give wrong responses, such as another tokenizer or extra weights.
+    pub(super) mismatches: Vec<String>,
+    /// Sampling defaults, which a request can set, and files that loading an adapter never reads.
+    pub(super) warnings: Vec<String>,
 }
 
-/// Returns warnings about using the adapter from `adapter_model` with `model`.
+fn describe_difference(subject: &str) -> String {
+    format!("{subject} differs from the model's and is not used")
+}
+
+/// Compares `model` with `adapter_model`, from which it takes an adapter.
 pub(super) fn for_model(
     adapter_model: &TransformerConfig,
     model: &TransformerConfig,
-) -> Vec<String> {
+) -> UnusedAdapterFiles {
     let templates_differ = adapter_model.chat_template != model.chat_template
         || adapter_model.tool_template != model.tool_template;
     let has_extra_end_token =
@@ -50,22 +55,21 @@ pub(super) fn for_model(
         ("its tokenizer", adapter_model.tokenizer != model.tokenizer),
         ("its end token", has_extra_end_token),
     ];
-    differences
+    let mismatches = differences
         .into_iter()
         .filter(|(_, is_different)| *is_different)
-        .map(|(subject, _)| mismatch_warning(subject))
-        .collect()
+        .map(|(subject, _)| describe_difference(subject))
+        .collect();
+    UnusedAdapterFiles { mismatches, warnings: Vec::new() }
 }
 
-/// Returns warnings about using the adapter in a PEFT folder with `model`.
-pub(super) fn for_folder(folder: &Path, model: &TransformerConfig) -> Vec<String> {
-    let mut warnings = match find_config_differences(&ConfigFiles(folder), model) {
-        Ok(differences) => differences
-            .iter()
-            .map(|subject| format!("{}; {MERGE_HINT}", mismatch_warning(subject)))
-            .collect(),
-        Err(error) => vec![format!("its tokenizer and chat template are not used: {error}")],
-    };
+/// Compares the files in a PEFT folder with `model`.
+pub(super) fn for_folder(folder: &Path, model: &TransformerConfig) -> UnusedAdapterFiles {
+    let UnusedAdapterFiles { mut mismatches, mut warnings } =
+        find_config_differences(&ConfigFiles(folder), model).unwrap_or_else(|error| {
+            let mismatch = format!("its tokenizer and chat template are not used: {error}");
+            UnusedAdapterFiles { mismatches: vec![mismatch], warnings: Vec::new() }
+        });
 
     let entries = std::fs::read_dir(folder).into_iter().flatten().flatten();
     let mut names: Vec<String> =
@@ -82,9 +86,9 @@ pub(super) fn for_folder(folder: &Path, model: &TransformerConfig) -> Vec<String
         let is_tokenizer =
             ["tokenizer.model", "vocab.json", "added_tokens.json"].contains(&name.as_str());
         if has_tensors && !is_known {
-            warnings.push(format!("the weights in {name} are not used"));
+            mismatches.push(format!("the weights in {name} are not used"));
         } else if name == "chat_template.json" || (is_tokenizer && !has_tokenizer_json) {
-            warnings.push(format!(
+            mismatches.push(format!(
                 "{name} is not used: the model's tokenizer and chat template are used instead"
             ));
         } else if !name.starts_with("checkpoint-") && super::is_peft_folder(&folder.join(&name)) {
@@ -98,13 +102,13 @@ pub(super) fn for_folder(folder: &Path, model: &TransformerConfig) -> Vec<String
     if !unknown_files.is_empty() {
         warnings.push(format!("these files are not used: {:.400}", unknown_files.join(", ")));
     }
-    warnings
+    UnusedAdapterFiles { mismatches, warnings }
 }
 
 fn find_config_differences(
     config_files: &ConfigFiles<'_>,
     model: &TransformerConfig,
-) -> Result<Vec<String>, AlgorithmError> {
+) -> Result<UnusedAdapterFiles, AlgorithmError> {
     let parse_tokenizer = |json: &str| {
         TextTokenizer::from_json(json)
             .map_err(|reason| AlgorithmError::model_file("tokenizer.json", reason))
@@ -181,6 +185,7 @@ fn find_config_differences(
         differences.push("`eos_token_id` in its generation_config.json".into());
     }
 
+    let mut sampling_differences = Vec::new();
     let uses_sampling = generation["do_sample"] == true;
     for (key, model_value, is_used) in [
         ("temperature", model.temperature.map_or(1.0, f64::from), uses_sampling),
@@ -192,14 +197,17 @@ fn find_config_differences(
         ("frequency_penalty", model.sampling_options.frequency_penalty.unwrap_or(0.0), true),
     ] {
         if is_used && generation[key].as_f64().is_some_and(|it| (it - model_value).abs() > 1e-6) {
-            differences.push(format!("`{key}` in its generation_config.json"));
+            sampling_differences.push(format!("`{key}` in its generation_config.json"));
         }
     }
 
     let unsupported = unsupported_generation_settings(&generation).into_iter();
-    differences
+    sampling_differences
         .extend(unsupported.map(|setting| format!("{setting} in its generation_config.json")));
-    Ok(differences)
+    Ok(UnusedAdapterFiles {
+        mismatches: differences.iter().map(|it| describe_difference(it)).collect(),
+        warnings: sampling_differences.iter().map(|it| describe_difference(it)).collect(),
+    })
 }
 
 #[cfg(test)]
@@ -210,7 +218,7 @@ mod tests {
     use crate::transformer::tests::TINY_LLAMA;
 
     #[test]
-    fn warns_about_files_that_differ_from_the_model() {
+    fn finds_files_that_differ_from_the_model() {
         let tokenizer = TextTokenizer::from_json(&byte_level_json()).expect("valid");
         let model = TransformerConfig {
             chat_template: Some("A".into()),
@@ -252,13 +260,18 @@ mod tests {
         ] {
             let folder = tempfile::tempdir().expect("a folder");
             std::fs::write(folder.path().join(name), content).expect("written");
-            let warnings = for_folder(folder.path(), &model);
-            assert_eq!(warnings.len(), usize::from(expected.is_some()), "{name}: {warnings:?}");
-            assert!(expected.is_none_or(|fragment| warnings[0].contains(fragment)), "{warnings:?}");
+            let UnusedAdapterFiles { mismatches, warnings } = for_folder(folder.path(), &model);
+            let is_harmless = name == "system_prompt.txt"
+                || ["repetition_penalty", "stop_strings"].iter().any(|it| content.contains(*it));
+            assert_eq!(warnings.len(), usize::from(is_harmless), "{name}: {warnings:?}");
+
+            let findings = [mismatches, warnings].concat();
+            assert_eq!(findings.len(), usize::from(expected.is_some()), "{name}: {findings:?}");
+            assert!(expected.is_none_or(|fragment| findings[0].contains(fragment)), "{findings:?}");
         }
 
-        assert!(for_model(&model, &model).is_empty());
+        assert!(for_model(&model, &model).mismatches.is_empty());
         let other = TransformerConfig { chat_template: None, ..model.clone() };
-        assert!(for_model(&other, &model)[0].starts_with("its chat template"));
+        assert!(for_model(&other, &model).mismatches[0].starts_with("its chat template"));
     }
 }

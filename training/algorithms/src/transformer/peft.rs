@@ -190,6 +190,7 @@ pub(super) fn read_adapter(
             digest: non_empty_string(&read_json(DIGEST_FILE)?["base_digest"]),
         },
         values,
+        mismatches: Vec::new(),
         warnings: Vec::new(),
     })
 }
