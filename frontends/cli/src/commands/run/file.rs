@@ -6,14 +6,8 @@ use crate::error::{CliError, Result};
 
 /// Parses a job file's `[run]` section, whose keys are the options of `cluster run`.
 pub fn args_from_file(args: &SubmitArgs, file: toml::Table) -> Result<RunArgs> {
-    let (origin, mut run) = table::take_command_table(args, file, "run")?;
-    // Only warn, so that job files written for earlier releases still run.
-    if let Some(problem) = shell_operator_error(&run) {
-        eprintln!("warning: {origin}: {problem}");
-    }
-
-    let command = take_command_allowing_operators(&origin, &mut run)?;
-    let run: RunArgs = table::parse_options(&origin, "run", &run, command)?;
+    let (origin, run) = table::take_command_table(args, file, "run")?;
+    let run = args_from_table(&origin, run)?;
     let detach = !args.follow && !args.local;
     let experiment = args.experiment.clone().or(run.experiment);
     Ok(RunArgs { local: args.local, detach, experiment, ..run })
@@ -27,19 +21,27 @@ pub fn args_from_table(origin: &str, mut run: toml::Table) -> Result<RunArgs> {
 
 /// Removes `command` from a table and returns its words. Rejects shell operators.
 pub fn take_command(origin: &str, table: &mut toml::Table) -> Result<Vec<String>> {
-    match shell_operator_error(table) {
-        Some(problem) => Err(CliError::usage(format!("{origin}: {problem}"))),
-        None => take_command_allowing_operators(origin, table),
-    }
-}
+    let usage_error = |problem: String| CliError::usage(format!("{origin}: {problem}"));
+    let command = match table.remove("command") {
+        Some(toml::Value::String(line)) => {
+            if let Some(operator) = find_shell_operator(&line) {
+                return Err(usage_error(format!(
+                    "the command contains `{operator}`, but is not run in a shell: write sh -c '…', \
+                     or a list of arguments if the program should get `{operator}` as it is"
+                )));
+            }
+            shlex::split(&line)
+        }
+        Some(toml::Value::Array(words)) => {
+            words.iter().map(|word| word.as_str().map(str::to_owned)).collect()
+        }
+        None => Some(Vec::new()),
+        _ => None,
+    };
 
-/// Returns an error message if `command` contains a shell operator.
-fn shell_operator_error(table: &toml::Table) -> Option<String> {
-    let operator = find_shell_operator(table.get("command")?.as_str()?)?;
-    Some(format!(
-        "the command contains `{operator}`, but is not run in a shell: write sh -c '…', or a list \
-         of arguments if the program should get `{operator}` as it is"
-    ))
+    command.ok_or_else(|| {
+        usage_error("expected command = \"python3 train.py\", or a list of strings".to_owned())
+    })
 }
 
 /// Returns the first shell operator outside quotes and comments.
@@ -68,25 +70,20 @@ fn find_shell_operator(line: &str) -> Option<&'static str> {
     None
 }
 
-fn take_command_allowing_operators(origin: &str, table: &mut toml::Table) -> Result<Vec<String>> {
-    let usage_error = |problem: String| CliError::usage(format!("{origin}: {problem}"));
-    let command = match table.remove("command") {
-        Some(toml::Value::String(line)) => shlex::split(&line),
-        Some(toml::Value::Array(words)) => {
-            words.iter().map(|word| word.as_str().map(str::to_owned)).collect()
-        }
-        None => Some(Vec::new()),
-        _ => None,
-    };
-
-    command.ok_or_else(|| {
-        usage_error("expected command = \"python3 train.py\", or a list of strings".to_owned())
-    })
-}
-
 #[cfg(test)]
 mod tests {
-    use super::find_shell_operator;
+    use super::{find_shell_operator, take_command};
+
+    #[test]
+    fn an_operator_is_an_argument_only_in_a_list() {
+        let take = |text: &str| {
+            let mut table: toml::Table = toml::from_str(text).expect("TOML");
+            take_command("job.toml", &mut table)
+        };
+        let error = take("command = 'prepare && train'").expect_err("needs a shell");
+        assert!(error.message().contains("contains `&&`"), "{error:?}");
+        assert_eq!(take("command = ['echo', '&&']").expect("a list"), ["echo", "&&"]);
+    }
 
     #[test]
     fn finds_only_unquoted_shell_operators() {
