@@ -24,7 +24,7 @@ use tokio_stream::StreamExt;
 use worker::Executor;
 
 pub use self::file::{args_from_file, args_from_table, take_command};
-use self::site_bypass::{SiteBypass, find_site_bypass};
+use self::site_bypass::check_recovery_can_load;
 use self::spec::build_spec;
 pub(super) use self::spec::read_secret;
 pub(super) use self::spec::{active_shell_variables, encrypt_secrets, shell_variables};
@@ -48,7 +48,6 @@ pub async fn run(global: &GlobalArgs, args: &RunArgs, resume: bool) -> Result<()
     }
 
     let (mut spec, secrets) = read_command(args)?;
-    warn_if_recovery_is_bypassed(args);
 
     let mut signals = Signals::new()?;
     let dir = local_run_folder(global, spec.name.as_str(), resume);
@@ -128,34 +127,17 @@ pub async fn run(global: &GlobalArgs, args: &RunArgs, resume: bool) -> Result<()
     report_outcome(global, &spec.name, args.local.then_some(&dir), status)
 }
 
-fn warn_if_recovery_is_bypassed(args: &RunArgs) {
-    if !args.recover {
-        return;
-    }
-    // The environments that emulate AWS images load the cluster's code in any case.
-    if args.image.is_some() {
-        return;
-    }
-
-    let (cause, remedy) = match find_site_bypass(&args.command) {
-        None => return,
-        Some(SiteBypass::Flag(flag)) => (format!("`python -{flag}`"), format!("remove -{flag}")),
-        Some(SiteBypass::ReplacedPath) => (
-            "a replaced PYTHONPATH".to_owned(),
-            "set it with --env PYTHONPATH=... instead".to_owned(),
-        ),
-    };
-    eprintln!(
-        "warning: if the training runs under {cause}, --recover has no effect and a restart trains from the beginning; {remedy}"
-    );
-}
-
 /// A command and its named secrets, which are not encrypted yet.
 type CommandWithSecrets = (CommandSpec, Vec<(String, Secret)>);
 
 /// Validates the arguments, builds the command and reads its secrets.
 pub(super) fn read_command(args: &RunArgs) -> Result<CommandWithSecrets> {
     let spec = build_spec(args)?;
+    // The environments that emulate AWS images load the cluster's code in any case.
+    if args.recover && args.image.is_none() {
+        check_recovery_can_load(&args.command)?;
+    }
+
     let mut secrets =
         args.secret.iter().map(|text| read_secret(text)).collect::<Result<Vec<_>>>()?;
     if let Some(file) = &args.requirements {

@@ -7,6 +7,8 @@ use std::path::Path;
 
 use worker::{is_shell, shell_script_index};
 
+use crate::error::{CliError, Result};
+
 /// Only this much of a script is searched.
 const MAX_SCRIPT_BYTES: u64 = 1 << 20;
 const ISOLATING_FLAGS: &str = "IES";
@@ -16,16 +18,37 @@ const FLAGS_WITH_VALUE: &str = "WX";
 const FINAL_FLAGS: &str = "cm-";
 
 #[derive(Debug, PartialEq)]
-pub(super) enum SiteBypass {
+enum SiteBypass {
     /// The letter of Python's `-I`, `-E` or `-S`.
     Flag(char),
     /// An assignment that drops the previous `PYTHONPATH`.
     ReplacedPath,
 }
 
+/// Fails if `--recover` may have no effect on `command`, so that a restart would lose all progress.
+pub(super) fn check_recovery_can_load(command: &[String]) -> Result<()> {
+    let (cause, remedy) = match find_site_bypass(command) {
+        None => return Ok(()),
+        Some(SiteBypass::Flag(flag)) => (
+            format!("`python -{flag}`"),
+            format!(
+                "remove -{flag}; if that Python does not train, start it from a separate script"
+            ),
+        ),
+        Some(SiteBypass::ReplacedPath) => (
+            "a replaced PYTHONPATH".to_owned(),
+            "extend it with PYTHONPATH=FOLDER:$PYTHONPATH, or use --env PYTHONPATH=FOLDER"
+                .to_owned(),
+        ),
+    };
+    let message =
+        format!("--recover does not work under {cause}: a restart would train from the beginning");
+    Err(CliError::usage(message).with_hint(remedy))
+}
+
 /// Searches `command`, and the shell script that it runs, if any. This is a text search, so it can
 /// miss a bypass, or find one that applies to another program than the training.
-pub(super) fn find_site_bypass(command: &[String]) -> Option<SiteBypass> {
+fn find_site_bypass(command: &[String]) -> Option<SiteBypass> {
     let bypass_in_script = read_script(command).and_then(|text| find_in_script(&text));
     bypass_in_script.or_else(|| find_in_words(command))
 }
@@ -159,5 +182,19 @@ mod tests {
         std::fs::write(&path, "#!/usr/bin/env python3\nPYTHONPATH='src'\n").expect("written");
 
         assert_eq!(find_site_bypass(&[path]), None);
+    }
+
+    #[test]
+    fn recovery_is_refused_where_it_cannot_load() {
+        let check = |line: &str| check_recovery_can_load(&shlex::split(line).expect("words"));
+        check("python train.py").expect("loads");
+        check("sh -c 'PYTHONPATH=src:$PYTHONPATH python train.py'").expect("loads");
+        for (line, cause) in [
+            ("python -I train.py", "`python -I`"),
+            ("sh -c 'PYTHONPATH=src python train.py'", "a replaced PYTHONPATH"),
+        ] {
+            let error = check(line).expect_err("does not load");
+            assert!(error.message().contains(cause), "{error:?}");
+        }
     }
 }
