@@ -62,6 +62,9 @@ pub struct RestoreArgs {
     /// rewritten too.
     #[arg(long, value_name = "URI", conflicts_with = "check")]
     pub former_store: Option<String>,
+    /// Restore even if an address of the previous cluster is in use by an unknown program.
+    #[arg(long, conflicts_with_all = ["check", "list"])]
+    pub ignore_used_address: bool,
 }
 
 /// Restores one coordinator's records, and copies back the objects that the store lacks.
@@ -136,7 +139,7 @@ pub async fn restore(global: &GlobalArgs, args: &RestoreArgs) -> Result<()> {
         return Ok(());
     }
 
-    check_original_cluster_stopped(&config, &manifest, &id).await?;
+    check_original_cluster_stopped(&config, &manifest, &id, args.ignore_used_address).await?;
     create_private_folder(dir)?;
     let store = open_raw_store(&config.store, &config.store_uri())?;
     let existing_keys: BTreeSet<String> =
@@ -481,6 +484,7 @@ async fn check_original_cluster_stopped(
     config: &ClusterConfig,
     manifest: &BackupManifest,
     id: &str,
+    ignore_used_address: bool,
 ) -> Result<()> {
     if config.store_uri() != manifest.store_uri {
         return Ok(());
@@ -507,22 +511,17 @@ async fn check_original_cluster_stopped(
         Some(Ok(status)) if status.restored_from == id => return Ok(()),
         Some(Ok(_)) => format!("the previous cluster is still running with the store `{store}`"),
         Some(Err(ClientError::NoMajority(_) | ClientError::Unavailable(_))) => return Ok(()),
+        _ if ignore_used_address => return Ok(()),
         // The status request fails if the original cluster has another token or other certificates,
         // such as those of `cluster up`. Probe its ports instead.
         _ => {
             let Some(address) = find_listening_address(&manifest.coordinators).await else {
                 return Ok(());
             };
-            let message = format!(
-                "the previous cluster may still run with the store `{store}`, because {address} is in use"
-            );
-            // Only warn about a remote address, because another program may have taken it over
-            // permanently.
-            if !is_loopback(address) {
-                eprintln!("warning: {message}: {hint}");
-                return Ok(());
-            }
-            message
+            format!(
+                "the previous cluster may still run with the store `{store}`, because {address} is \
+                 in use (if another program uses it, add --ignore-used-address)"
+            )
         }
     };
     Err(CliError::new(ExitClass::Conflict, message).with_hint(hint))
