@@ -59,25 +59,27 @@ pub fn try_print_line(text: &str) -> Result<()> {
     writeln!(std::io::stdout(), "{text}").or_internal("cannot write the result")
 }
 
-/// Restricts a redirected standard output to its owner. Call this before printing a secret, or jobs
-/// on this host could read the file.
-pub fn make_stdout_private() {
-    make_private(Path::new("/proc/self/fd/1"));
+/// Restricts a redirected standard output to its owner, and fails if it cannot. Call this before
+/// creating or printing a secret, or jobs on this host could read the file.
+pub fn make_stdout_private() -> Result<()> {
+    make_private(Path::new("/proc/self/fd/1"))
+        .or_usage(
+            "the output would hold a secret, but goes to a file that other users can read and \
+             that cannot be made private",
+        )
+        .map_err(|error| {
+            error.with_hint("redirect it to a file of your own, or pipe it through `cat`")
+        })
 }
 
 /// Restricts a file that holds a secret to its owner. Pipes and terminals are left unchanged.
-pub fn make_private(path: &Path) {
+pub fn make_private(path: &Path) -> std::io::Result<()> {
     let metadata = std::fs::metadata(path).ok().filter(std::fs::Metadata::is_file);
     let mode = metadata.map_or(0, |metadata| metadata.permissions().mode());
-    if mode & 0o077 != 0
-        && let Err(error) = std::fs::set_permissions(path, PermissionsExt::from_mode(mode & 0o700))
-    {
-        let path = std::fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
-        eprintln!(
-            "warning: `{}` contains a secret, but other users can read it ({error}): delete it after use",
-            path.display()
-        );
+    if mode & 0o077 != 0 {
+        std::fs::set_permissions(path, PermissionsExt::from_mode(mode & 0o700))?;
     }
+    Ok(())
 }
 
 /// Prints `document` with --json, and otherwise `text`.

@@ -31,7 +31,7 @@ pub async fn open(global: &GlobalArgs, args: &ConsoleArgs) -> Result<()> {
         ::console::sign_in_path(&access.token()?, client.caller(), api::now_ms())
     );
 
-    output::make_stdout_private();
+    output::make_stdout_private()?;
     let browser_started = !args.print
         && !global.json
         && open_in_browser(global, "console.html", ::console::forwarding_page(&link).as_bytes())?;

@@ -41,7 +41,7 @@ pub async fn env(global: &GlobalArgs, args: &EnvArgs) -> Result<()> {
     let url = http::url_for_programs(&access, &client).await?.ok_or_else(|| {
         CliError::usage("no coordinator serves HTTP: see http.listen in cluster.toml")
     })?;
-    output::make_stdout_private();
+    output::make_stdout_private()?;
 
     let mut project = project_name(&access.project).to_owned();
     if credential.is_some() {

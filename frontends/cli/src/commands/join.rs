@@ -33,6 +33,7 @@ const NO_RANDOMNESS_ERROR: &str = "cannot get random bytes from the OS";
 pub async fn invite(global: &GlobalArgs, args: &InviteArgs) -> Result<()> {
     let (access, _) = ClusterAccess::find(global)?;
     let uses = args.uses.unwrap_or(DEFAULT_USES);
+    output::make_stdout_private()?;
     let invitation = create_invitation(&access, args.valid, uses, args.share_token).await?;
 
     let is_loopback = |address: &Address| address.ip().is_some_and(|ip| ip.is_loopback());
@@ -45,7 +46,6 @@ pub async fn invite(global: &GlobalArgs, args: &InviteArgs) -> Result<()> {
     let document = serde_json::json!({
         "invitation": invitation.to_string(), "expires_ms": invitation.expires_ms,
     });
-    output::make_stdout_private();
     output::print_result(global, &document, &invitation.to_string());
     Ok(())
 }
@@ -162,8 +162,16 @@ pub async fn join(global: &GlobalArgs, args: &JoinArgs) -> Result<()> {
         _ => args.invitation.as_path(),
     };
     let is_invitation = |text: String| text.parse::<Invitation>().is_ok();
-    if file.is_file() && fs::read_to_string(file).is_ok_and(is_invitation) {
-        output::make_private(file);
+    if file.is_file()
+        && fs::read_to_string(file).is_ok_and(is_invitation)
+        && let Err(error) = output::make_private(file)
+    {
+        // A mounted secret is often read-only, and refusing to join would not make it private.
+        let path = fs::canonicalize(file).unwrap_or_else(|_| file.to_owned());
+        eprintln!(
+            "warning: `{}` contains a secret, but other users can read it ({error}): delete it after use",
+            path.display()
+        );
     }
 
     if config_path.exists() {

@@ -129,7 +129,7 @@ impl Label {
         let until_ms = api::now_ms().saturating_add(valid_ms);
         let guest = api::caller::Caller { user: person.clone(), ..client.caller().clone() };
         let path = store::app_link(&access.token()?, name, &guest, until_ms);
-        output::make_stdout_private();
+        output::make_stdout_private()?;
         Ok((person, format!("{url}{path}")))
     }
 }

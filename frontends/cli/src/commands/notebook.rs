@@ -210,7 +210,7 @@ pub async fn notebook(global: &GlobalArgs, args: &NotebookArgs) -> Result<()> {
         store::app_link(&access.token()?, &record.id, client.caller(), link_expires_ms)
     );
 
-    output::make_stdout_private();
+    output::make_stdout_private()?;
     let is_opened = !(args.print || args.detach || global.json)
         && open_in_browser(global, "notebook.html", console::forwarding_page(&link).as_bytes())?;
 

@@ -152,11 +152,11 @@ async fn create_key(
     let endpoint = args.endpoint;
     let rate = args.rate.map(NonZeroU32::get);
     let spec = ApiKeySpec { user, expires_ms, endpoint, rate, project };
+    output::make_stdout_private()?;
     let (key, secret) = client.create_key(args.label, &spec).await?;
 
     let mut document = key_to_json(&key);
     document["key"] = secret.reveal().into();
-    output::make_stdout_private();
     output::print_result(global, &document, secret.reveal());
 
     if !global.json {
