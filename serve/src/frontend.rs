@@ -46,6 +46,8 @@ pub(crate) struct Frontend {
     pub(crate) metrics: Arc<ServerMetrics>,
     /// Lets other replicas read the example request.
     pub(crate) example_secret: Option<Secret>,
+    /// Whether a port without TLS admits only this process's Unix user and root.
+    pub(crate) rejects_other_users: bool,
     /// Cancelled when the server stops.
     pub(crate) stop_signal: CancellationToken,
 }
@@ -81,6 +83,7 @@ impl Frontend {
             examples: example_recorder,
             metrics,
             example_secret,
+            rejects_other_users: false,
             stop_signal,
         })
     }
@@ -119,9 +122,11 @@ impl Frontend {
 
         if self.limits.tls.is_some() {
             router = router.layer(axum::middleware::from_fn(gateway::reject_workers));
+        } else if self.rejects_other_users {
+            router = router.layer(axum::middleware::from_fn(gateway::reject_other_users));
         }
 
-        // Add this route after the `reject_workers` layer, so that the layer does not apply to it.
+        // Add this route after these layers, so that they do not apply to it.
         // Other replicas call the route with a worker certificate and the secret.
         if let Some(example_secret) = &self.example_secret {
             router = router.merge(smoke_test::example_routes(self.examples, example_secret));

@@ -1,6 +1,6 @@
-//! Authenticates gateway callers. Local callers are allowed, and remote ones must send the
-//! cluster's token. The [`EndpointDirectory`] makes the final decision, because it knows the keys
-//! and roles.
+//! Authenticates gateway callers. The server's own Unix user and root are allowed on loopback, and
+//! all others must send the cluster's token. The [`EndpointDirectory`] makes the final decision,
+//! because it knows the keys and roles.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -13,6 +13,7 @@ use axum::response::Response;
 use store::SigningKeys;
 
 use crate::directory::EndpointDirectory;
+use crate::local_peer::ConnectionEnds;
 use crate::rejection::reject;
 
 /// A request extension: the caller presented the cluster's token or a user's key, or was
@@ -34,6 +35,10 @@ pub struct ProbePermission;
 /// are checked separately. The error is a message for the caller.
 pub type ProofResult = Result<AuthMethod, &'static str>;
 
+const OTHER_USER_ERROR: &str = "the caller is not the Unix user who runs this server, so every \
+    request needs a key, or the contents of the coordinator's token file (cluster.token_file): \
+    send `Authorization: Bearer TOKEN`";
+
 /// The token verifier, and the directory that checks user keys. A worker's port has no directory.
 type AuthState = (SigningKeys, Option<Arc<dyn EndpointDirectory>>);
 
@@ -46,7 +51,15 @@ pub(crate) async fn authorize_request(
 ) -> Response {
     let (keys, directory) = &*state;
     let (mut head, body) = request.into_parts();
-    let proof = authenticate(keys, caller.ip(), &head.headers);
+    let mut proof = authenticate(keys, caller.ip(), &head.headers);
+    // Health probes often run as another user, and `/ping` reveals nothing.
+    if proof == Ok(AuthMethod::Named)
+        && head.uri.path() != "/ping"
+        && let Some(ends) = head.extensions.get::<ConnectionEnds>()
+        && !ends.is_own_user().await
+    {
+        proof = Err(OTHER_USER_ERROR);
+    }
     if proof == Ok(AuthMethod::Token) {
         head.extensions.insert(TrustedCaller);
     }
@@ -129,6 +142,35 @@ pub fn bearer_token(headers: &HeaderMap) -> Option<&str> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn loopback_callers_of_an_unknown_user_need_the_token() {
+        use tower::ServiceExt;
+
+        let keys = SigningKeys::from_token(api::Secret::new("correct-horse"));
+        let state: Arc<AuthState> = Arc::new((keys, None));
+        let router: axum::Router = axum::Router::new()
+            .fallback(|| async { StatusCode::OK })
+            .layer(axum::middleware::from_fn_with_state(state, authorize_request));
+
+        // No socket has port 0, so the caller's user cannot be found.
+        let address = SocketAddr::from(([127, 0, 0, 1], 0));
+        for (path, authorization, status) in [
+            ("/metrics", "", 401),
+            ("/metrics", "Bearer wrong", 401),
+            ("/metrics", "Bearer correct-horse", 200),
+            ("/ping", "", 200),
+        ] {
+            let request = axum::http::Request::get(path)
+                .extension(ConnectInfo(address))
+                .extension(ConnectionEnds::new(address, address))
+                .header(header::AUTHORIZATION, authorization)
+                .body(axum::body::Body::empty())
+                .expect("a request");
+            let response = router.clone().oneshot(request).await.expect("an answer");
+            assert_eq!(response.status().as_u16(), status, "{path} {authorization}");
+        }
+    }
 
     #[test]
     fn callers_from_other_hosts_need_the_token() {

@@ -31,6 +31,7 @@ use tokio_util::either::Either;
 use tokio_util::sync::CancellationToken;
 
 use crate::connection_slots::{ConnectionSlot, ConnectionSlots, RequestGuard};
+use crate::local_peer::ConnectionEnds;
 use crate::request_body::discard_on_drop;
 use crate::request_id;
 
@@ -209,6 +210,8 @@ struct Connection {
 impl Connection {
     async fn serve(self, router: Router, limits: ConnectionLimits) {
         let Self { stream, peer, shutdown, slot } = self;
+        let Ok(own_address) = stream.local_addr() else { return };
+        let ends = ConnectionEnds::new(peer, own_address);
         // A connection accepted during shutdown gets a single response.
         let is_draining = shutdown.is_cancelled();
         let handshake_result = tokio::select! {
@@ -235,6 +238,7 @@ impl Connection {
         let connection_slot = slot.clone();
         let service = service_fn(move |mut request: Request<Incoming>| {
             request.extensions_mut().insert(ConnectInfo(peer));
+            request.extensions_mut().insert(ends.clone());
             if is_encrypted {
                 request.extensions_mut().insert(EncryptedTransport);
             }

@@ -15,6 +15,7 @@ mod directory;
 mod endpoints;
 mod forward;
 mod load;
+mod local_peer;
 mod meter;
 mod pool;
 mod prometheus;
@@ -48,6 +49,7 @@ pub use forward::{
     CONTAINER_HEADER, ENDPOINT_HEADER, ReplicaError, ReplicaRequestError, drop_hop_headers,
     send_to_replica,
 };
+pub use local_peer::reject_other_users;
 pub use meter::{LATENCY_HEADER, MetricsReport};
 pub use pool::ConnectionPool;
 pub use prometheus::{
