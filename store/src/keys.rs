@@ -62,6 +62,11 @@ pub fn tokenizer(job: &Name) -> String {
     format!("jobs/{job}/tokenizer/tokenizer.json")
 }
 
+/// Returns the key under which a job keeps the list of the data files that it began with.
+pub fn data_files(job: &Name) -> String {
+    format!("jobs/{job}/inputs/files.json")
+}
+
 /// Returns the folder of a job's checkpoints.
 pub fn checkpoints(job: &Name) -> String {
     format!("jobs/{job}/checkpoints")
@@ -199,8 +204,8 @@ pub fn parse_source_week(key: &str) -> Option<u64> {
 }
 
 /// Returns all of a workload's folders except its model folder.
-pub fn non_model_folders(workload: &Name) -> [String; 7] {
-    ["checkpoints", "files", "logs", "metrics", "flight", "artifacts", "tokenizer"]
+pub fn non_model_folders(workload: &Name) -> [String; 8] {
+    ["checkpoints", "files", "logs", "metrics", "flight", "artifacts", "tokenizer", "inputs"]
         .map(|folder| format!("jobs/{workload}/{folder}"))
 }
 

@@ -180,6 +180,13 @@ impl ChannelListing {
         self.file_sizes().sum()
     }
 
+    /// Removes the files at `positions`.
+    pub fn remove_files(&mut self, positions: &BTreeSet<usize>) {
+        let remaining = (0..self.file_count()).filter(|position| !positions.contains(position));
+        let files: FileList = remaining.map(|position| self.file(position)).collect();
+        self.files = Arc::new(files);
+    }
+
     /// Keeps only the files at `positions`. Shards with different names are cached separately, so
     /// that the processes of one host neither wait for nor evict each other's downloads.
     pub fn retain_shard(&mut self, shard_name: &str, positions: &BTreeSet<usize>) {

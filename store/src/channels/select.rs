@@ -183,6 +183,10 @@ pub(super) fn link_into_cache(
                         .and_then(|reader| reader.copy_to(&decrypted_path));
                     result.map_err(|error| StoreError::from_local_io(&file, &error))?;
                     file = decrypted_path;
+                } else if file.is_symlink() {
+                    // A relative link would lead nowhere from the cache.
+                    let target = file.canonicalize();
+                    file = target.map_err(|error| StoreError::from_local_io(&file, &error))?;
                 }
                 files.push((relative_path.as_path(), Some(file)));
             }

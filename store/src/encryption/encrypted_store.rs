@@ -230,7 +230,7 @@ fn encrypted_name_and_path(prefix: &Path, location: &Path) -> Option<(String, Pa
     // The third component, such as `checkpoints` in `jobs/NAME/checkpoints`.
     let subfolder = parts.nth(1)?;
     let stored_path = match (top_folder.as_ref(), subfolder.as_ref()) {
-        ("jobs", "artifacts" | "checkpoints" | "files" | "model" | "tokenizer")
+        ("jobs", "artifacts" | "checkpoints" | "files" | "inputs" | "model" | "tokenizer")
         | ("pipelines", "cache")
         | ("images" | "prepared" | "runs", _)
         | ("features" | "logged-models" | "queues" | "source" | "records" | "triggers", _) => {

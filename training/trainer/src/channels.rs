@@ -3,6 +3,7 @@
 
 mod base_backup;
 mod base_copy;
+mod kept_files;
 mod kept_tokenizer;
 mod preparation;
 mod store_files;
@@ -23,6 +24,7 @@ use learners::LearnError;
 use store::{ChannelListing, ChannelRequest, Store, StoreError};
 
 use self::base_backup::BaseBackup;
+pub(crate) use self::kept_files::KeptFiles;
 pub(crate) use self::kept_tokenizer::KeptTokenizer;
 pub(crate) use self::preparation::SharedPreparation;
 use self::store_files::StoreFiles;
@@ -103,13 +105,22 @@ pub(crate) struct ChannelOpener<'a> {
     pub(crate) streamed_channels: &'a [String],
     /// If `None`, this process prepares all data itself.
     pub(crate) preparation: Option<SharedPreparation>,
+    /// If `None`, this process reads all files that the channels have now.
+    pub(crate) kept_files: Option<&'a KeptFiles>,
     /// Called whenever a download advances.
     pub(crate) on_progress: &'a (dyn Fn() + Sync),
 }
 
 impl<'a> ChannelOpener<'a> {
     fn without_cluster(spec: &'a JobSpec, store: &'a StoreSection) -> Self {
-        Self { spec, store, streamed_channels: &[], preparation: None, on_progress: &|| () }
+        Self {
+            spec,
+            store,
+            streamed_channels: &[],
+            preparation: None,
+            kept_files: None,
+            on_progress: &|| (),
+        }
     }
 
     /// Lists or downloads every channel.
@@ -226,17 +237,34 @@ impl<'a> ChannelOpener<'a> {
 
         match (self.can_stream(name), streaming) {
             (true, Streaming::Always) => {
-                Ok(ChannelAccess::Stream(self.open_stream(request, request.list()?, streaming)?))
+                let mut listing = request.list()?;
+                self.remove_added_files(request, &mut listing);
+                Ok(ChannelAccess::Stream(self.open_stream(request, listing, streaming)?))
             }
-            (true, Streaming::IfNeeded) => self.stream_if_needed(request),
+            (true, Streaming::IfNeeded) => self.open_data(request, true),
             (false, Streaming::Always) if is_built_in => Err(TrainError::Job(format!(
                 "channels.{name}: `{algorithm}` cannot stream this channel: remove `stream = true`"
             ))),
             _ if name == BASE_CHANNEL && self.preparation.is_some() => {
                 self.open_base_model(request)
             }
-            _ => Ok(ChannelAccess::Path(request.localize()?)),
+            _ if name == BASE_CHANNEL
+                || self.kept_files.is_none()
+                || request.is_augmented_manifest() =>
+            {
+                Ok(ChannelAccess::Path(request.localize()?))
+            }
+            _ => self.open_data(request, false),
         }
+    }
+
+    /// Leaves only the files that the job began with. Returns whether there were others.
+    fn remove_added_files(
+        &self,
+        request: &ChannelRequest<'_>,
+        listing: &mut ChannelListing,
+    ) -> bool {
+        self.kept_files.is_some_and(|kept| kept.remove_added(request.name, request.uri, listing))
     }
 
     /// Streams a large base model, so that the ranks share the hashing and read only their slices.
@@ -269,22 +297,34 @@ impl<'a> ChannelOpener<'a> {
         Ok(ChannelAccess::BaseModel(path, Arc::new(files)))
     }
 
-    /// Streams a channel only if the in-memory reader does not support its format or size.
-    fn stream_if_needed(&self, request: &ChannelRequest<'_>) -> Result<ChannelAccess, TrainError> {
-        if request.is_local()? {
-            // The in-memory readers report unreadable local files themselves, and may skip them.
-            let listing = request.list().ok();
-            return Ok(match listing.and_then(|it| self.detect_stream(request, it).ok()?) {
-                Some(stream) => ChannelAccess::Stream(stream),
-                None => ChannelAccess::Path(request.localize()?),
-            });
+    /// Streams a channel only if `may_stream` is set, and the in-memory reader does not support its
+    /// format or size.
+    fn open_data(
+        &self,
+        request: &ChannelRequest<'_>,
+        may_stream: bool,
+    ) -> Result<ChannelAccess, TrainError> {
+        // The in-memory readers report unreadable local files themselves, and may skip them.
+        let is_local = request.is_local()?;
+        let mut listing = match request.list() {
+            Err(_) if is_local => return Ok(ChannelAccess::Path(request.localize()?)),
+            result => result?,
+        };
+        let has_added_files = self.remove_added_files(request, &mut listing);
+
+        if may_stream {
+            match self.detect_stream(request, listing.clone()) {
+                Ok(Some(stream)) => return Ok(ChannelAccess::Stream(stream)),
+                Err(error) if !is_local => return Err(error),
+                _ => {}
+            }
         }
 
-        let listing = request.list()?;
-        Ok(match self.detect_stream(request, listing.clone())? {
-            Some(stream) => ChannelAccess::Stream(stream),
-            None => ChannelAccess::Path(request.download(&listing)?),
-        })
+        // The download of a local folder links to the listed files, and so hides the others.
+        Ok(ChannelAccess::Path(match is_local && !has_added_files {
+            true => request.localize()?,
+            false => request.download(&listing)?,
+        }))
     }
 
     fn detect_stream(

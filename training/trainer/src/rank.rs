@@ -20,7 +20,7 @@ use collective::{FlightRecorder, LaneTree};
 use ops::Device;
 use store::Store;
 
-use crate::channels::{ChannelOpener, KeptTokenizer, SharedPreparation};
+use crate::channels::{ChannelOpener, KeptFiles, KeptTokenizer, SharedPreparation};
 use crate::data_plane::tcp_options;
 use crate::error::TrainError;
 use crate::recovery::member::{GangMember, final_flight_log};
@@ -122,7 +122,7 @@ fn run(
 
     let store_config = store;
     let store = Store::open(&store_config, &store_config.uri).map_err(SaveError::from)?;
-    let training =
+    let (training, changed_files_hint) =
         load_kernels_during(device, || open_task(control, &assignment, &store_config, &store))?;
     if let Some(rejected_kernel) =
         device.gpu().and_then(|gpu| gpu.rejected_kernels().into_iter().next())
@@ -180,6 +180,7 @@ fn run(
     let rank_state = RankState {
         spec,
         training,
+        changed_files_hint,
         table,
         frozen_weights: Default::default(),
         optimizer,
@@ -214,13 +215,13 @@ fn run(
     result.map(|_| ()).map_err(|error| error.with_memory_advice(&assignment.spec))
 }
 
-/// Reads the data and builds the model.
+/// Reads the data and builds the model. Also returns [`RankState::changed_files_hint`].
 fn open_task(
     control: &ControlSocket,
     assignment: &TrainAssignment,
     store_config: &StoreSection,
     store: &Store,
-) -> Result<TrainingTask, TrainError> {
+) -> Result<(TrainingTask, String), TrainError> {
     let on_progress = Arc::new(progress_reporter(control.clone(), "the data"));
     let preparation = assignment.prepared_folder.clone().map(|folder| SharedPreparation {
         store: store.clone(),
@@ -230,19 +231,21 @@ fn open_task(
         threads: None,
         on_progress: on_progress.clone(),
     });
-    let opener = ChannelOpener {
-        spec: &assignment.spec,
-        store: store_config,
-        streamed_channels: &assignment.streamed_channels,
-        preparation,
-        on_progress: &*on_progress,
-    };
 
     // A new job fails if its data are unreachable, since their address may be wrong.
     let has_trained = assignment.restore.is_some() || !assignment.elapsed.0.is_zero();
     if has_trained {
         wait_out_store_outages(control);
     }
+    let kept_files = KeptFiles::fetch(&assignment.spec, store)?;
+    let opener = ChannelOpener {
+        spec: &assignment.spec,
+        store: store_config,
+        streamed_channels: &assignment.streamed_channels,
+        preparation,
+        kept_files: Some(&kept_files),
+        on_progress: &*on_progress,
+    };
     let mut channels = opener.localize()?;
     channels.is_resumed = assignment.restore.is_some();
     wait_out_store_outages(control);
@@ -250,12 +253,15 @@ fn open_task(
     let kept_tokenizer = KeptTokenizer::fetch(&assignment.spec, store)?;
     let spec = kept_tokenizer.as_ref().map_or(&assignment.spec, |kept| &kept.spec);
     let mut task = ChannelOpener { spec, ..opener }.open_task(channels)?;
+
+    // Only at step 0 are the files certain to be those that the checkpoints will fit.
+    let keeps_inputs = assignment.restore.is_none() && assignment.rank.0 == 0 && !assignment.spare;
+    if keeps_inputs {
+        kept_files.keep(&assignment.spec, store)?;
+    }
     if let TrainingTask::Network(problem) = &mut task {
-        // Only at step 0 is the file certain to be the one that the checkpoints will fit.
-        let is_first_start = kept_tokenizer.is_none() && assignment.restore.is_none();
-        if is_first_start
-            && assignment.rank.0 == 0
-            && !assignment.spare
+        if keeps_inputs
+            && kept_tokenizer.is_none()
             && let Some(json) = problem.descriptor.parameters["tokenizer"].as_str()
         {
             KeptTokenizer::keep(&assignment.spec, store, json)?;
@@ -264,7 +270,7 @@ fn open_task(
         let reporter = progress_reporter(control.clone(), "the initial weights");
         problem.on_load_progress = Some(Arc::new(reporter));
     }
-    Ok(task)
+    Ok((task, kept_files.changed_files_hint()))
 }
 
 /// Returns this rank's lanes if the job is only data-parallel, as learners are.
@@ -318,10 +324,10 @@ fn configure_device(device: Device, precision: Precision) -> Result<(), cuda::Er
 
 /// Loads and verifies a GPU's kernels while `open` reads the data. They should not wait until
 /// their first use, because loading synchronizes the whole device, and so stalls behind exchanges.
-fn load_kernels_during(
+fn load_kernels_during<T>(
     device: Device,
-    open: impl FnOnce() -> Result<TrainingTask, TrainError>,
-) -> Result<TrainingTask, TrainError> {
+    open: impl FnOnce() -> Result<T, TrainError>,
+) -> Result<T, TrainError> {
     let Device::Gpu(gpu) = device else { return open() };
     let started_at = Instant::now();
     std::thread::scope(|scope| {

@@ -242,7 +242,7 @@ async fn usable_checkpoints(
     Ok(run.checkpoints.iter().cloned().chain(by_step.into_values()).collect())
 }
 
-/// Copies a run's checkpoints, tokenizer and saved files to `id`, and points `run` at the copies.
+/// Copies a run's checkpoints, kept inputs and saved files to `id`, and points `run` at the copies.
 /// Returns warnings.
 async fn copy_state(
     store: &Store,
@@ -266,7 +266,8 @@ async fn copy_state(
         });
     };
 
-    copy_tokenizer(store, &run.id, id).await?;
+    copy_if_present(store, &keys::tokenizer(&run.id), &keys::tokenizer(id)).await?;
+    copy_if_present(store, &keys::data_files(&run.id), &keys::data_files(id)).await?;
 
     let mut warnings = Vec::new();
     let mut first_corruption = None;
@@ -304,12 +305,10 @@ async fn copy_state(
     Ok(warnings)
 }
 
-/// Copies the tokenizer that a job keeps in the store, if it has one.
-async fn copy_tokenizer(store: &Store, from: &Name, to: &Name) -> Result<(), StoreError> {
-    let source = keys::tokenizer(from);
-    let json = match with_retries(|| store.get(&source)).await {
+async fn copy_if_present(store: &Store, from: &str, to: &str) -> Result<(), StoreError> {
+    let json = match with_retries(|| store.get(from)).await {
         Err(error) if error.is_not_found() => return Ok(()),
         result => result?,
     };
-    store.put(&keys::tokenizer(to), json).await
+    store.put(to, json).await
 }

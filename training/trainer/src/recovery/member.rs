@@ -377,7 +377,9 @@ impl GangMember {
                 let culprit = None;
                 Err(CollectiveError::PeerFailed { rank, address, culprit, message }.into())
             }
-            Err(disagreement) => Err(TrainError::Job(disagreement.message).into()),
+            Err(disagreement) => {
+                Err(TrainError::Job(disagreement.message + &rank_state.changed_files_hint).into())
+            }
         }
     }
 

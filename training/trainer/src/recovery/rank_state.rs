@@ -22,6 +22,9 @@ pub struct RankState {
     pub spec: JobSpec,
     /// Model and data.
     pub training: TrainingTask,
+    /// Ends an error about different data with the files that were removed or changed since the job
+    /// began. Empty if there are none.
+    pub changed_files_hint: String,
     /// Where the parameters are in flat buffers.
     pub table: ParamTable,
     /// The weights of this rank's blocks that are not trained.

@@ -325,18 +325,24 @@ fn check_compatibility(
     let base = rank_state.training.base();
     let has_legacy_digest = manifest.fingerprint.contains(" threads=")
         || settings::legacy_digests(spec, base)?.contains(&manifest.spec_digest);
-    for (input_name, actual, expected) in [
-        ("training data", &manifest.data_digest, &info.data_digest),
+    for (input_name, actual, expected, hint) in [
+        (
+            "training data",
+            &manifest.data_digest,
+            &info.data_digest,
+            rank_state.changed_files_hint.as_str(),
+        ),
         (
             "settings",
             if has_legacy_digest { &info.spec_digest } else { &manifest.spec_digest },
             &info.spec_digest,
+            "",
         ),
     ] {
         if actual != expected {
             return Err(TrainError::Job(format!(
                 "the checkpoint at step {} was made with different {input_name} (digest {actual}, \
-                 now {expected}): restore them, or submit a new job",
+                 now {expected}): restore them, or submit a new job{hint}",
                 step.0
             )));
         }
