@@ -1,6 +1,7 @@
 //! The `Dataset` trait, which supplies microbatches. The trainer selects a microbatch's samples
 //! from (seed, step, index); a dataset only fetches and prepares them.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -122,6 +123,13 @@ pub trait SampleStream {
 
     /// Starts fetching these chunks, in this order, and frees all others.
     fn hold_chunks(&self, chunks: &[u64]);
+
+    /// Starts fetching samples that will be read in order, and frees all others. They need no
+    /// shuffling, so a stream may fetch more than a chunk at once.
+    fn hold_range(&self, samples: Range<u64>) {
+        let size = self.chunk_samples();
+        self.hold_chunks(&Vec::from_iter(samples.start / size..samples.end.div_ceil(size)));
+    }
 
     /// Announces the next samples, in order, for streams whose samples are expensive to decode.
     fn decode_ahead(&self, _indices: &mut dyn Iterator<Item = u64>) {}

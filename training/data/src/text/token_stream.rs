@@ -16,6 +16,10 @@ use crate::dataset::{SampleStream, TOKEN_CHUNK_BYTES, samples_per_chunk};
 use crate::error::DataError;
 use crate::files::streamed::PendingRead;
 
+/// The least size of a chunk that is read in order. A small dataset's own chunks may hold only one
+/// sample each.
+const MIN_ORDERED_CHUNK_BYTES: u64 = 64 << 10;
+
 /// A range of the samples in some shards.
 #[derive(Debug)]
 pub(super) struct TokenStream {
@@ -24,7 +28,14 @@ pub(super) struct TokenStream {
     samples: Range<u64>,
     sequence_length: u64,
     vocabulary: u32,
-    chunks: Mutex<HashMap<u64, Chunk>>,
+    chunks: Mutex<HeldChunks>,
+}
+
+#[derive(Debug, Default)]
+struct HeldChunks {
+    /// Whether the samples are read in order, which changes the size of the chunks.
+    is_ordered: bool,
+    by_number: HashMap<u64, Chunk>,
 }
 
 /// The encoded tokens of a chunk.
@@ -63,14 +74,14 @@ impl TokenStream {
 
     /// Appends a sample's inputs and its last target to `output`, waiting for them if necessary.
     pub(super) fn append_sample(&self, index: u64, output: &mut Vec<i32>) -> Result<(), DataError> {
-        let number = index / self.chunk_samples();
         let mut chunks = self.lock_chunks();
-        let chunk = chunks.entry(number).or_insert_with(|| self.start_chunk(number));
+        let chunk_samples = self.held_chunk_samples(chunks.is_ordered);
+        let chunk = self.chunk_of(index, &mut chunks);
         // This wait has no timeout, so the chunk is complete afterwards.
         self.receive(chunk, Duration::MAX)?;
 
         let token_bytes = self.shards.token_bytes;
-        let start = (index % self.chunk_samples() * self.sequence_length) as usize * token_bytes;
+        let start = (index % chunk_samples * self.sequence_length) as usize * token_bytes;
         let bytes = &chunk.bytes[start..][..(self.sequence_length as usize + 1) * token_bytes];
         let decode = match token_bytes {
             1 => decode_tokens::<1>,
@@ -94,14 +105,44 @@ impl TokenStream {
         })
     }
 
-    fn lock_chunks(&self) -> MutexGuard<'_, HashMap<u64, Chunk>> {
+    fn lock_chunks(&self) -> MutexGuard<'_, HeldChunks> {
         self.chunks.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    fn held_chunk_samples(&self, is_ordered: bool) -> u64 {
+        let min_bytes = if is_ordered { MIN_ORDERED_CHUNK_BYTES } else { 0 };
+        let sample_bytes = self.sequence_length * self.shards.token_bytes as u64;
+        self.chunk_samples().max(min_bytes / sample_bytes)
+    }
+
+    /// Returns the chunk that holds sample `index`, and starts to fetch it if necessary.
+    fn chunk_of<'a>(&self, index: u64, chunks: &'a mut HeldChunks) -> &'a mut Chunk {
+        let chunk_samples = self.held_chunk_samples(chunks.is_ordered);
+        let number = index / chunk_samples;
+        chunks.by_number.entry(number).or_insert_with(|| self.start_chunk(number, chunk_samples))
+    }
+
+    fn hold(&self, numbers: &[u64], is_ordered: bool) {
+        let chunk_samples = self.held_chunk_samples(is_ordered);
+        let mut chunks = self.lock_chunks();
+        let mut previous = std::mem::take(&mut chunks.by_number);
+        if chunks.is_ordered != is_ordered {
+            chunks.is_ordered = is_ordered;
+            previous.clear();
+        }
+
+        for number in numbers {
+            let reuse_or_start = || {
+                previous.remove(number).unwrap_or_else(|| self.start_chunk(*number, chunk_samples))
+            };
+            chunks.by_number.entry(*number).or_insert_with(reuse_or_start);
+        }
+    }
+
     /// Starts the reads for a chunk, which may span several shards.
-    fn start_chunk(&self, number: u64) -> Chunk {
-        let first_sample = self.samples.start + number * self.chunk_samples();
-        let end_sample = self.samples.end.min(first_sample + self.chunk_samples());
+    fn start_chunk(&self, number: u64, chunk_samples: u64) -> Chunk {
+        let first_sample = self.samples.start + number * chunk_samples;
+        let end_sample = self.samples.end.min(first_sample + chunk_samples);
         let tokens = first_sample * self.sequence_length..end_sample * self.sequence_length + 1;
 
         let mut chunk = Chunk::default();
@@ -158,21 +199,18 @@ impl SampleStream for TokenStream {
     }
 
     fn hold_chunks(&self, numbers: &[u64]) {
-        let mut chunks = self.lock_chunks();
-        let mut previous = std::mem::take(&mut *chunks);
-        for number in numbers {
-            let reuse_or_start =
-                || previous.remove(number).unwrap_or_else(|| self.start_chunk(*number));
-            chunks.entry(*number).or_insert_with(reuse_or_start);
-        }
+        self.hold(numbers, false);
+    }
+
+    fn hold_range(&self, samples: Range<u64>) {
+        let size = self.held_chunk_samples(true);
+        self.hold(&Vec::from_iter(samples.start / size..samples.end.div_ceil(size)), true);
     }
 
     fn wait_for(&self, indices: &[u64], timeout: Duration) -> Result<bool, DataError> {
         let mut chunks = self.lock_chunks();
         for index in indices {
-            let number = index / self.chunk_samples();
-            let chunk = chunks.entry(number).or_insert_with(|| self.start_chunk(number));
-            if !self.receive(chunk, timeout)? {
+            if !self.receive(self.chunk_of(*index, &mut chunks), timeout)? {
                 return Ok(false);
             }
         }

@@ -171,8 +171,7 @@ pub(crate) fn prepare_validation(dataset: &dyn Dataset, indices: &[u64]) {
             *first..(samples.end - samples.start).min(last + 1 + ahead)
         });
 
-        let chunks = upcoming.start / chunk_samples..upcoming.end.div_ceil(chunk_samples);
-        stream.hold_chunks(&Vec::from_iter(chunks));
+        stream.hold_range(upcoming.clone());
         stream.decode_ahead(&mut upcoming.clone());
     }
 }

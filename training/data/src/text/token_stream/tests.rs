@@ -1,15 +1,17 @@
 //! Tests streamed text against the in-memory dataset, and with damaged shards.
 
+use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use crate::files::shard_reader::ShardReader;
 use crate::testing::TestFolder;
 use crate::text::megatron;
 use crate::text::pack::{PackHeader, TokenWidth};
 use crate::{
-    BlockInput, Channel, Dataset, InMemoryFiles, StreamedFiles, TokenDataset, needs_streaming,
-    open_tokens,
+    BlockInput, Channel, Dataset, InMemoryFiles, PendingRead, StreamedFile, StreamedFiles,
+    TokenDataset, needs_streaming, open_tokens,
 };
 
 type Files<'a> = [(&'a str, &'a [u8])];
@@ -79,6 +81,44 @@ fn a_folder_of_packs_has_the_samples_of_one_pack_with_all_documents() {
             );
         }
     }
+}
+
+#[derive(Debug)]
+struct CountedReads {
+    files: Arc<dyn StreamedFiles>,
+    count: Arc<AtomicUsize>,
+}
+
+impl StreamedFiles for CountedReads {
+    fn file_count(&self) -> usize {
+        self.files.file_count()
+    }
+
+    fn file(&self, file: usize) -> StreamedFile {
+        self.files.file(file)
+    }
+
+    fn start_read(&self, file: usize, range: Range<u64>) -> PendingRead {
+        self.count.fetch_add(1, Ordering::Relaxed);
+        self.files.start_read(file, range)
+    }
+}
+
+#[test]
+fn samples_that_are_read_in_order_share_their_requests() {
+    let tokens = Vec::from_iter(0..=250).repeat(300);
+    let count = Arc::new(AtomicUsize::new(0));
+    let files = in_memory(&[("a", &pack(&tokens))]);
+    let stream: Arc<dyn StreamedFiles> =
+        Arc::new(CountedReads { files, count: Arc::clone(&count) });
+    let channel = Channel { stream: Some(&stream), ..Channel::new("train", Path::new("corpus")) };
+    let dataset = open_tokens(&channel, 16, 256).unwrap();
+    let expected = all_tokens(&dataset);
+
+    count.store(0, Ordering::Relaxed);
+    dataset.stream().unwrap().hold_range(0..dataset.len());
+    assert_eq!(all_tokens(&dataset), expected);
+    assert_eq!(count.load(Ordering::Relaxed), 2);
 }
 
 #[test]
