@@ -465,6 +465,10 @@ pub struct DataCheckArgs {
     /// Read the data as rows of features, even if it could be images or text.
     #[arg(long)]
     pub rows: bool,
+    /// The encoding of text without a byte order mark, such as cp1252 [default: UTF-8]. A job file
+    /// names it in a channel's content type instead.
+    #[arg(long, value_name = "NAME")]
+    pub encoding: Option<String>,
 }
 
 /// Keeps the positions of samples from overflowing.
@@ -504,6 +508,16 @@ pub struct DataPackArgs {
     /// A tokenizer.json [default: one token per byte].
     #[arg(long, value_name = "FILE")]
     pub tokenizer: Option<PathBuf>,
+    /// The token between texts, or '' for none [default: a usual one such as <|endoftext|>, else
+    /// the one in the tokenizer_config.json next to the tokenizer].
+    #[arg(long, value_name = "TOKEN", requires = "tokenizer")]
+    pub end_token: Option<String>,
+    /// The key or column that holds each row's text [default: detected].
+    #[arg(long, value_name = "NAME")]
+    pub text_column: Option<String>,
+    /// The encoding of files without a byte order mark, such as cp1252 [default: UTF-8].
+    #[arg(long, value_name = "NAME")]
+    pub encoding: Option<String>,
     /// Use only files with these extensions, separated by commas [default: all text files].
     #[arg(long, value_delimiter = ',')]
     pub extensions: Vec<String>,

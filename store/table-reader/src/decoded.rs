@@ -188,7 +188,7 @@ impl<'a> Utf8Reader<'a> {
         let message = format!(
             "{place} is not {}: save the text as UTF-8, or name its encoding (a content type \
              such as `text/csv; charset=cp1252`, which `cluster resume --set` can also add; \
-             `--encoding` for `cluster train`; `encoding` in a flow or in `--read`)",
+             `--encoding` for `cluster train` and `data check`; `encoding` in a flow or in `--read`)",
             self.decoder.encoding().name()
         );
         io::Error::new(io::ErrorKind::InvalidData, message)

@@ -1,5 +1,5 @@
-//! Decodes a whole file. Its byte order mark names its encoding, which is otherwise UTF-8. Nothing
-//! is guessed, because the same bytes are valid text in many older encodings.
+//! Decodes a whole file. Its encoding is that of its byte order mark, else the declared one, else
+//! UTF-8. Nothing is guessed, because the same bytes are valid text in many older encodings.
 
 use encoding_rs::{Encoding, UTF_8};
 
@@ -18,18 +18,17 @@ pub enum DecodedContent {
 
 /// Decodes `bytes` as text, or reports that they are binary or damaged. The text is unchanged,
 /// except that a byte order mark is removed.
-pub fn decode(mut bytes: Vec<u8>) -> DecodedContent {
-    let (encoding, bom_length) = Encoding::for_bom(&bytes).unwrap_or((UTF_8, 0));
+pub fn decode(bytes: Vec<u8>) -> DecodedContent {
+    decode_as(bytes, UTF_8)
+}
+
+/// Works like [`decode`] for bytes in the `declared` encoding, unless a byte order mark names
+/// another.
+pub fn decode_as(mut bytes: Vec<u8>, declared: &'static Encoding) -> DecodedContent {
+    let (encoding, bom_length) = Encoding::for_bom(&bytes).unwrap_or((declared, 0));
     bytes.drain(..bom_length);
 
-    if encoding != UTF_8 {
-        return match encoding.decode_without_bom_handling_and_without_replacement(&bytes) {
-            Some(text) if text.contains('\0') => DecodedContent::NotText,
-            Some(text) => DecodedContent::Text(text.into_owned(), encoding),
-            None => DecodedContent::Damaged(format!("damaged {} text", encoding.name())),
-        };
-    }
-    if is_binary(&bytes) {
+    if encoding.is_ascii_compatible() && is_binary(&bytes) {
         // Callers leave binary files out, which must not happen to text.
         return match may_be_utf16(&bytes) {
             true => DecodedContent::Damaged(
@@ -40,13 +39,21 @@ pub fn decode(mut bytes: Vec<u8>) -> DecodedContent {
         };
     }
 
+    if encoding != UTF_8 {
+        return match encoding.decode_without_bom_handling_and_without_replacement(&bytes) {
+            Some(text) if text.contains('\0') => DecodedContent::NotText,
+            Some(text) => DecodedContent::Text(text.into_owned(), encoding),
+            None => DecodedContent::Damaged(format!("damaged {} text", encoding.name())),
+        };
+    }
+
     match String::from_utf8(bytes) {
         Ok(text) => DecodedContent::Text(text, UTF_8),
         Err(error) => {
             let valid = &error.as_bytes()[..error.utf8_error().valid_up_to()];
             DecodedContent::Damaged(format!(
-                "damaged UTF-8 text at byte {} (line {}), or another encoding: convert the file to \
-                 UTF-8",
+                "damaged UTF-8 text at byte {} (line {}), or another encoding: name it with \
+                 `--encoding`, or in the channel's content type (`text/plain; charset=cp1252`)",
                 bom_length + valid.len(),
                 valid.split(|byte| *byte == b'\n').count()
             ))
@@ -54,8 +61,11 @@ pub fn decode(mut bytes: Vec<u8>) -> DecodedContent {
     }
 }
 
-/// Looks up an encoding by its name on the web or in Python. The error follows a file's name.
-pub(crate) fn find_encoding(label: &str) -> Result<&'static Encoding, String> {
+/// Looks up an encoding by its name on the web or in Python.
+///
+/// # Errors
+/// Fails if the encoding is unknown. The message is meant to follow a file's name.
+pub fn find_encoding(label: &str) -> Result<&'static Encoding, String> {
     let alias = label
         .trim_matches('"')
         .to_lowercase()
@@ -98,7 +108,7 @@ fn may_be_utf16(bytes: &[u8]) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use encoding_rs::{UTF_16BE, UTF_16LE};
+    use encoding_rs::{UTF_16BE, UTF_16LE, WINDOWS_1252};
 
     use super::*;
 
@@ -135,6 +145,14 @@ mod tests {
                 "{content:?}"
             );
         }
+    }
+
+    #[test]
+    fn a_declared_encoding_applies_to_text_without_a_bom() {
+        let decode = |bytes: &[u8]| decode_as(bytes.to_vec(), WINDOWS_1252);
+        assert_eq!(decode(b"\xa35"), DecodedContent::Text("£5".into(), WINDOWS_1252));
+        assert_eq!(decode("\u{feff}£5".as_bytes()), DecodedContent::Text("£5".into(), UTF_8));
+        assert_eq!(decode(b"\x7fELF\x02\x01\x01\0"), DecodedContent::NotText);
     }
 
     #[test]

@@ -50,7 +50,7 @@ mod totals;
 mod xlsx;
 
 pub use decoded::{TextState, Utf8Reader};
-pub use encoding::{DecodedContent, decode, is_control};
+pub use encoding::{DecodedContent, decode, decode_as, find_encoding, is_control};
 pub use form::is_missing;
 pub use json::{OrderedObject as JsonObject, is_json};
 pub use layout::{Column, ColumnType, INPUTS_FILE, ModelInputs, TableLayout};

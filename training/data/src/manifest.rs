@@ -97,11 +97,13 @@ impl<'a> ManifestReader<'a> {
         }
 
         let (uri, path) = self.resolve_file(line)?;
-        let bytes = self.channel.source().with_path(&path).read(MAX_TEXT_BYTES);
-        match table_reader::decode(bytes.map_err(|error| ManifestError::UnreadableFile {
+        let source = self.channel.source();
+        let unreadable = |error| ManifestError::UnreadableFile {
             uri: uri.to_owned(),
             cause: message_without_path(error),
-        })?) {
+        };
+        let bytes = source.with_path(&path).read(MAX_TEXT_BYTES).map_err(unreadable)?;
+        match table_reader::decode_as(bytes, source.encoding().map_err(unreadable)?) {
             table_reader::DecodedContent::Text(text, _) => Ok(text),
             _ => Err(ManifestError::NotText { uri: uri.to_owned() }),
         }

@@ -13,6 +13,7 @@ pub(crate) mod packer;
 mod parquet_rows;
 pub(crate) mod raw;
 pub(crate) mod recipe;
+mod separator;
 pub(crate) mod shards;
 pub(crate) mod text_rows;
 mod token_rows;
@@ -23,9 +24,9 @@ pub(crate) mod tools;
 use std::io::Read;
 use std::path::{Path, PathBuf};
 
-use encoding_rs::UTF_8;
+use encoding_rs::{Encoding, UTF_8};
 use serde_json::value::RawValue;
-use table_reader::{DecodedContent, decode};
+use table_reader::{DecodedContent, decode_as};
 
 use crate::error::DataError;
 use crate::files::dataset_files::{
@@ -36,8 +37,8 @@ use crate::files::source::{DataSource, has_extension, message_without_path};
 use crate::files::walk::walk_files;
 use crate::findings::ChannelFindings;
 use crate::text::json_rows::{
-    ROW_FORMAT_HINT, RowFormat, TEXT_COLUMN_HINT, TEXT_KEYS, describe_unrecognized_rows,
-    parse_concatenated_objects, resembles_object,
+    ROW_FORMAT_HINT, RowFormat, TEXT_COLUMN_HINT, TEXT_KEYS, describe_missing_key,
+    describe_unrecognized_rows, parse_concatenated_objects, resembles_object,
 };
 use crate::text::layout::{TextDocument, TextLayout};
 use crate::text::text_rows::TextRowReader;
@@ -56,6 +57,8 @@ pub(crate) struct TextFile {
     name: String,
     /// Whether the file must hold text: the user named it, or it has a name such as `a.jsonl`.
     expects_text: bool,
+    /// Applies unless the file has a byte order mark.
+    encoding: &'static Encoding,
 }
 
 /// Says which files of a folder are read.
@@ -84,10 +87,11 @@ pub(crate) fn collect_text_files(
             _ => path.display().to_string(),
         };
 
+        let encoding = input.encoding()?;
         if !input.is_folder()? {
             let path = input.path.to_owned();
             let name = display_name(input.path);
-            files.push(TextFile { path, name, expects_text: true });
+            files.push(TextFile { path, name, expects_text: true, encoding });
             continue;
         }
 
@@ -110,7 +114,7 @@ pub(crate) fn collect_text_files(
             let path = input.path.join(&listing[file].path);
             let name = display_name(&path);
             let expects_text = !filter.reads_all_files && is_named_like_corpus(&path);
-            files.push(TextFile { path, name, expects_text });
+            files.push(TextFile { path, name, expects_text, encoding });
         }
     }
     Ok(files)
@@ -191,7 +195,7 @@ impl TextFile {
                 findings.has_skipped_bin_or_idx |= has_extension(&self.path, &["bin", "idx"]);
                 DecodedContent::Damaged("holds tokens, expected text".into())
             }
-            Ok(bytes) => decode(bytes),
+            Ok(bytes) => decode_as(bytes, self.encoding),
             Err(error) => {
                 findings.has_oversized_file |= matches!(error, DataError::TooLarge { .. });
                 DecodedContent::Damaged(message_without_path(error))
@@ -251,6 +255,10 @@ impl TextFile {
         let object_count = lines.iter().filter(|line| resembles_object(line)).count();
         let is_known = |rows: &[&str]| RowFormat::detect(rows.iter().copied(), layout) != Ok(None);
         if 2 * object_count > lines.len() {
+            // A mistyped key must not turn the rows into plain text.
+            if layout.text_column.is_some() {
+                return true;
+            }
             // The name `.txt` asks for unknown JSON to be plain text.
             return (object_count > 1 && !has_extension(&self.path, &["txt"])) || is_known(&lines);
         }
@@ -263,6 +271,7 @@ impl TextFile {
         let items: Vec<&str> =
             items.into_iter().take(FORMAT_DETECTION_ROWS).map(RawValue::get).collect();
         is_known(&items)
+            || (layout.text_column.is_some() && items.iter().any(|item| resembles_object(item)))
     }
 
     /// Rejects a table of texts, whose separators and other columns a model would learn.
@@ -337,9 +346,12 @@ impl TextFile {
                     &text,
                     first_rows.first().map_or("", |(_, row)| row),
                 );
-                let reason = format!(
-                    "has no rows in a known format{detail}: {TEXT_COLUMN_HINT}, {ROW_FORMAT_HINT}, or rename it to .txt to train on it as plain text"
-                );
+                let reason = match layout.text_column {
+                    Some(key) => describe_missing_key(key, &detail),
+                    None => format!(
+                        "has no rows in a known format{detail}: {TEXT_COLUMN_HINT}, {ROW_FORMAT_HINT}, or rename it to .txt to train on it as plain text"
+                    ),
+                };
                 findings.record_unusable_file(&reason, name);
             }
             Ok(None) => {

@@ -99,6 +99,10 @@ pub async fn check(global: &GlobalArgs, args: &DataCheckArgs) -> Result<()> {
 
     let reports = match args.channels.as_slice() {
         [job] if job.ends_with(".toml") => {
+            if args.encoding.is_some() {
+                return Err(CliError::usage("--encoding does not apply to a job file")
+                    .with_hint("add `charset=NAME` to the channel's content_type"));
+            }
             let file = JobFileArgs { path: job.into(), overrides: Vec::new() };
             let mut spec = read_job(&global.for_local_run(), &file).await?;
             spec.allow_skipped |= args.allow_skipped;
@@ -134,10 +138,13 @@ pub async fn check(global: &GlobalArgs, args: &DataCheckArgs) -> Result<()> {
                 }
             }
 
+            // Without a media type, the format is still detected.
+            let content_type = args.encoding.as_ref().map(|name| format!("; charset={name}"));
             let channels: Vec<Channel<'_>> = local_paths
                 .iter()
                 .map(|(name, path, stream)| Channel {
                     stream: stream.as_ref(),
+                    content_type: content_type.as_deref(),
                     allow_skipped: args.allow_skipped,
                     ..Channel::new(name, path)
                 })
@@ -170,7 +177,9 @@ fn check_tree_columns(
         feature_dim: None,
     };
     let channels = ["train", "validation", "test"].into_iter().filter_map(|name| {
+        let content_type = spec.channels.get(name)?.content_type.as_deref();
         Some(Channel {
+            content_type: content_type.filter(|it| it.contains("charset=")),
             allow_skipped: spec.allow_skipped,
             ..Channel::new(name, local_channels.paths.get(name)?)
         })
@@ -204,7 +213,13 @@ fn check_files(channels: &[Channel<'_>], force_rows: bool) -> Result<Vec<Channel
             .with_hint("`cluster data check JOB.toml` reads it as the job's algorithm does"));
     }
 
-    match data::check_channels(channels) {
+    // The image reader needs a media type, and reads text only from tables.
+    let charset = channels.first().and_then(|channel| channel.content_type);
+    let table_type = charset.map(|charset| format!("text/csv{charset}"));
+    let typed_channels = Vec::from_iter(
+        channels.iter().map(|channel| Channel { content_type: table_type.as_deref(), ..*channel }),
+    );
+    match data::check_channels(&typed_channels) {
         Err(DataError::Malformed { is_non_image_table: true, .. }) => check_as_rows(),
         Err(error @ DataError::TooLarge { .. }) => Err(CliError::from(error)
             .with_hint("a job streams such data: check them with `cluster data check JOB.toml`")),
@@ -232,6 +247,9 @@ pub fn pack(global: &GlobalArgs, args: &DataPackArgs) -> Result<()> {
         output: args.output.clone(),
         tokenizer: args.tokenizer.clone(),
         extensions: args.extensions.clone(),
+        encoding: args.encoding.as_deref(),
+        text_column: args.text_column.as_deref(),
+        end_token: args.end_token.as_deref(),
         allow_skipped: args.allow_skipped,
         progress: &mut pack_progress(),
     })?;

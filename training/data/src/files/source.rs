@@ -7,7 +7,8 @@ use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read};
 use std::path::{Path, PathBuf};
 
-use table_reader::Utf8Reader;
+use encoding_rs::{Encoding, UTF_8};
+use table_reader::{DecodedContent, Utf8Reader, decode_as, find_encoding};
 
 use crate::error::{ContentError, DataError};
 use crate::files::limits::{MAX_CHANNEL_BYTES, MAX_FILES};
@@ -21,17 +22,34 @@ pub struct DataSource<'a> {
     pub(crate) channel: Option<&'a str>,
     /// The file or folder.
     pub path: &'a Path,
+    /// The name of the encoding that the user has declared for text, such as `cp1252`.
+    pub(crate) charset: Option<&'a str>,
 }
 
 impl<'a> DataSource<'a> {
     /// Creates a source for a job's channel.
     pub(crate) fn channel(channel: &'a str, path: &'a Path) -> Self {
-        Self { channel: Some(channel), path }
+        Self { channel: Some(channel), path, charset: None }
     }
 
     /// Creates a source for a path that belongs to no job.
     pub(crate) fn without_channel(path: &'a Path) -> Self {
-        Self { channel: None, path }
+        Self { channel: None, path, charset: None }
+    }
+
+    /// Takes the encoding of text from a content type such as `text/plain; charset=cp1252`.
+    pub(crate) fn with_content_type(self, content_type: Option<&'a str>) -> Self {
+        let parts = content_type.unwrap_or_default().split(';');
+        let charset = parts
+            .filter_map(|part| part.split_once('='))
+            .find(|(key, _)| key.trim().eq_ignore_ascii_case("charset"))
+            .map(|(_, name)| name.trim().trim_matches('"'));
+        Self { charset: charset.filter(|name| !name.is_empty()), ..self }
+    }
+
+    /// Returns the encoding of text that has no byte order mark.
+    pub(crate) fn encoding(&self) -> Result<&'static Encoding, DataError> {
+        self.charset.map_or(Ok(UTF_8), find_encoding).map_err(|message| self.malformed(message))
     }
 
     /// Returns a source for another path in the same channel.
@@ -39,7 +57,7 @@ impl<'a> DataSource<'a> {
     where
         'a: 'b,
     {
-        DataSource { channel: self.channel, path }
+        DataSource { channel: self.channel, path, charset: self.charset }
     }
 
     /// Formats `path` relative to this source, for use in messages.
@@ -122,7 +140,8 @@ impl<'a> DataSource<'a> {
 
     /// Opens the file as UTF-8, whatever its compression and encoding.
     pub fn utf8_reader(&self) -> Result<Box<dyn BufRead + Send>, DataError> {
-        Ok(Box::new(Utf8Reader::new(self.reader()?)))
+        let reader = Utf8Reader::with_label(self.charset, self.reader()?);
+        Ok(Box::new(reader.map_err(|message| self.malformed(message))?))
     }
 
     /// Returns whether the file starts with Parquet's magic bytes.
@@ -148,9 +167,13 @@ impl<'a> DataSource<'a> {
         Ok(content)
     }
 
-    /// Reads a whole UTF-8 file. See [`DataSource::read`].
+    /// Reads a whole text file. See [`DataSource::read`].
     pub(crate) fn read_text(&self, limit: u64) -> Result<String, DataError> {
-        String::from_utf8(self.read(limit)?).map_err(|_| self.malformed("is not UTF-8 text"))
+        match decode_as(self.read(limit)?, self.encoding()?) {
+            DecodedContent::Text(text, _) => Ok(text),
+            DecodedContent::NotText => Err(self.malformed("is not text")),
+            DecodedContent::Damaged(reason) => Err(self.malformed(reason)),
+        }
     }
 
     /// Returns whether the path is a folder. Fails if it does not exist.
@@ -213,6 +236,24 @@ mod tests {
     use std::io::Write;
 
     use super::*;
+
+    #[test]
+    fn text_is_read_in_the_charset_of_the_content_type() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let path = folder.path().join("a.lst");
+        std::fs::write(&path, b"\xa35").expect("writes");
+
+        let channel = DataSource::channel("train", folder.path());
+        let declared = channel.with_content_type(Some("text/plain; Charset=\"cp1252\""));
+        let file = declared.with_path(&path);
+        assert_eq!(file.read_text(9).expect("reads"), "£5");
+        assert_eq!(io::read_to_string(file.utf8_reader().expect("opens")).expect("reads"), "£5");
+
+        let error = channel.with_path(&path).read_text(9).expect_err("not UTF-8").to_string();
+        assert!(error.contains("(line 1)") && error.contains("charset="), "{error}");
+        let unknown = channel.with_content_type(Some("text/plain; charset=x"));
+        assert!(unknown.encoding().expect_err("unknown").to_string().contains("encoding `x`"));
+    }
 
     #[test]
     fn decompression_bombs_and_truncated_archives_are_rejected() {

@@ -36,8 +36,12 @@ pub(crate) fn read(
         .iter()
         .map(|name| (*name).to_owned())
         .collect();
-    let options =
-        ReadOptions { header_names: names, limit: Some(SNIFFED_ROWS), ..ReadOptions::default() };
+    let options = ReadOptions {
+        header_names: names,
+        encoding: source.charset.map(str::to_owned),
+        limit: Some(SNIFFED_ROWS),
+        ..ReadOptions::default()
+    };
     let table =
         Table::open(vec![table_reader::TableSource::from_file(source.path, source.path)], &options);
     let table = table.map_err(|message| source.malformed(message))?;

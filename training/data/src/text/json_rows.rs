@@ -42,7 +42,8 @@ const TEMPLATE_VARIABLES_KEY: &str = "chat_template_kwargs";
 pub(crate) const ROW_FORMAT_HINT: &str =
     "write JSON lines with `text`, with `messages`, or with `prompt` and `completion`";
 /// Advice for rows whose text is under an unknown key.
-pub(crate) const TEXT_COLUMN_HINT: &str = "name the text's key in hyperparameters.text_column";
+pub(crate) const TEXT_COLUMN_HINT: &str =
+    "name the text's key in hyperparameters.text_column (`--text-column` for `data pack`)";
 /// Stands for a line that is too long to be streamed.
 pub(crate) const OVERLONG_ROW: &str = "{overlong row}";
 const NO_TEMPLATE_ERROR: &str = "conversations (`messages`) need a chat template: pass the file \
@@ -140,6 +141,12 @@ pub(crate) fn describe_unrecognized_rows(text: &str, first_row: &str) -> String 
         }
         Err(_) => " (the first row is not an object)".into(),
     }
+}
+
+/// Explains that no row has the key that the user named. `detail` is from
+/// [`describe_unrecognized_rows`].
+pub(crate) fn describe_missing_key(key: &str, detail: &str) -> String {
+    format!("has no text under the key `{key:.40}`{detail}: {TEXT_COLUMN_HINT}")
 }
 
 impl RowFormat {

@@ -15,6 +15,7 @@ use crate::files::source::DataSource;
 use crate::findings::ChannelFindings;
 use crate::text::layout::{SpecialTokens, TextDocument, TextLayout};
 use crate::text::pack::{PackHeader, TokenWidth, TokenWriter};
+use crate::text::separator::{NO_SEPARATOR_ERROR, find_separator};
 use crate::text::token_rows::check_tokens;
 use crate::text::{self, DOCUMENT_SEPARATOR, FileFilter};
 use crate::tokenizer::{MAX_TOKENIZER_BYTES, TextTokenizer};
@@ -35,6 +36,12 @@ pub struct PackOptions<'a> {
     pub tokenizer: Option<PathBuf>,
     /// Extensions (without the dot) of the files to include from folders. Empty means all.
     pub extensions: Vec<String>,
+    /// The encoding of files without a byte order mark. If `None`, it is UTF-8.
+    pub encoding: Option<&'a str>,
+    /// The key or column that holds each row's text. If `None`, it is detected.
+    pub text_column: Option<&'a str>,
+    /// The token between documents. If `None`, it is the tokenizer's. If empty, there is none.
+    pub end_token: Option<&'a str>,
     /// Whether to skip documents that cannot be read.
     pub allow_skipped: bool,
     /// Called after each file with the processed and total byte counts.
@@ -59,8 +66,7 @@ pub struct PackReport {
 }
 
 /// Tokenizes documents into one file, in the format described in `text/pack.rs`. Documents are
-/// separated by a 0 byte in byte-level packs, and otherwise by the tokenizer's end-of-text token,
-/// if it has one.
+/// separated by a 0 byte in byte-level packs, and otherwise by an end token.
 ///
 /// The output is written to a temporary file in the same folder, synced and renamed.
 ///
@@ -82,16 +88,34 @@ fn pack_with_layout(
     options: PackOptions<'_>,
     layout: TextLayout<'_>,
 ) -> Result<PackReport, DataError> {
-    let PackOptions { inputs, output, tokenizer, extensions, allow_skipped, progress } = options;
-    let tokenizer = match tokenizer {
-        Some(path) => open_tokenizer(&path)?,
-        None => TextTokenizer::byte_level(),
+    let PackOptions {
+        inputs,
+        output,
+        tokenizer,
+        extensions,
+        encoding,
+        text_column,
+        end_token,
+        allow_skipped,
+        progress,
+    } = options;
+    let layout = TextLayout { text_column, ..layout };
+    let (tokenizer, separator) = match tokenizer {
+        Some(path) => {
+            let tokenizer = open_tokenizer(&path)?;
+            let separator = find_separator(&tokenizer, &path, end_token)?;
+            (tokenizer, separator)
+        }
+        None => (TextTokenizer::byte_level(), None),
     };
+    let lacks_separator = tokenizer.json().is_some() && separator.is_none() && end_token.is_none();
 
     let target = DataSource::without_channel(&output);
     let mut findings = ChannelFindings::new(&target);
-    let sources: Vec<DataSource<'_>> =
-        inputs.iter().map(|path| DataSource::without_channel(path)).collect();
+    let sources: Vec<DataSource<'_>> = inputs
+        .iter()
+        .map(|path| DataSource { charset: encoding, ..DataSource::without_channel(path) })
+        .collect();
     let filter = FileFilter {
         extensions: &extensions,
         is_output: &|path: &Path| is_same_file(path, &output),
@@ -118,9 +142,15 @@ fn pack_with_layout(
     let mut packer =
         DocumentPacker::new(&target, &tokenizer, None, TokenWriter::new(out, vocabulary));
     packer.is_in_memory = false;
+    packer.separator = separator;
     let mut processed_bytes = 0;
     for file in &files {
-        file.read(layout, &mut findings, &mut |text| packer.add(text))?;
+        file.read(layout, &mut findings, &mut |text| {
+            if lacks_separator && packer.document_count > 0 {
+                return Err(DataError::Mismatch(NO_SEPARATOR_ERROR.into()));
+            }
+            packer.add(text)
+        })?;
         processed_bytes += file_size(&file.path);
         progress(processed_bytes, total_bytes);
     }
@@ -172,6 +202,8 @@ pub(crate) struct DocumentPacker<'a, W> {
     target: &'a DataSource<'a>,
     tokenizer: &'a TextTokenizer,
     special_tokens: Option<SpecialTokens<'a>>,
+    /// The token between documents, if there are no `special_tokens`.
+    separator: Option<u32>,
     pub(crate) writer: TokenWriter<W>,
     /// Documents that have not been tokenized yet.
     pending: Vec<TextDocument>,
@@ -202,6 +234,7 @@ impl<'a, W: Write> DocumentPacker<'a, W> {
             target,
             tokenizer,
             special_tokens,
+            separator: tokenizer.end_of_text(),
             writer,
             pending,
             pending_bytes,
@@ -238,7 +271,7 @@ impl<'a, W: Write> DocumentPacker<'a, W> {
             tokenizer.encode(text).map_err(|error| DataError::Mismatch(error.to_string()))?;
         let (prefix, suffix) = match self.special_tokens {
             Some(special_tokens) => special_tokens.missing_from(&tokens, false, tokenizer),
-            None => (tokenizer.end_of_text(), None),
+            None => (self.separator, None),
         };
         self.write_tokens(prefix.filter(|_| is_start), &tokens, suffix.filter(|_| is_end))
     }
@@ -264,7 +297,7 @@ impl<'a, W: Write> DocumentPacker<'a, W> {
         self.document_count += 1;
 
         // A row that ends with the separator must not get a second one.
-        let separator = self.tokenizer.end_of_text().filter(|_| self.special_tokens.is_none());
+        let separator = self.separator.filter(|_| self.special_tokens.is_none());
         let has_separator = separator.is_some() && tokens.last().copied() == separator;
         let tokens = &tokens[..tokens.len() - usize::from(has_separator)];
         self.write_document(tokens, true, self.document_count == 1 && !self.is_part)?;
@@ -291,7 +324,7 @@ impl<'a, W: Write> DocumentPacker<'a, W> {
     /// Flushes the pending documents and records any warnings.
     pub(crate) fn finish(&mut self, findings: &mut ChannelFindings) -> Result<(), DataError> {
         let has_end = self.tokenizer.json().is_none()
-            || self.tokenizer.end_of_text().is_some()
+            || self.separator.is_some()
             || self.special_tokens.is_some_and(|special_tokens| !special_tokens.ends.is_empty());
         if self.document_count > 1 && !has_end {
             findings.warn(TextTokenizer::NO_SEPARATOR_WARNING);
@@ -334,7 +367,7 @@ impl<'a, W: Write> DocumentPacker<'a, W> {
             Some(special_tokens) => {
                 special_tokens.missing_from(tokens, is_rendered, self.tokenizer)
             }
-            None => (self.tokenizer.end_of_text().filter(|_| !is_first), None),
+            None => (self.separator.filter(|_| !is_first), None),
         };
         self.write_tokens(prefix, tokens, suffix)
     }
@@ -427,6 +460,9 @@ mod tests {
             output: output.to_owned(),
             tokenizer: tokenizer.map(Path::to_owned),
             extensions: vec!["rs".into()],
+            encoding: None,
+            text_column: None,
+            end_token: None,
             allow_skipped: false,
             progress: &mut |processed_bytes, total_bytes| {
                 last_progress = (processed_bytes, total_bytes)
@@ -568,6 +604,9 @@ mod tests {
             output,
             tokenizer: None,
             extensions: vec!["rs".into()],
+            encoding: None,
+            text_column: None,
+            end_token: None,
             allow_skipped: true,
             progress: &mut |_, _| {},
         });

@@ -208,6 +208,7 @@ impl RawText<'_> {
         } = self.layout;
         let settings = serde_json::json!([
             self.tokenizer.json(),
+            self.channel.source().charset,
             texts_only,
             reads_all_files,
             text_column,

@@ -72,6 +72,9 @@ fn build_with_registry(
         output: temp_path.clone(),
         tokenizer: None,
         extensions: recipe.extensions.clone(),
+        encoding: None,
+        text_column: None,
+        end_token: None,
         allow_skipped: false,
         progress,
     })?;
@@ -188,6 +191,9 @@ mod tests {
             output: folder.path().join("rust.pack"),
             tokenizer: None,
             extensions: recipe.extensions,
+            encoding: None,
+            text_column: None,
+            end_token: None,
             allow_skipped: false,
             progress: &mut |_, _| {},
         });

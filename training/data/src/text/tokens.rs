@@ -129,7 +129,15 @@ pub fn open_text(
         let pack = read_pack(&source)?;
         match layout.special_tokens {
             Some(special_tokens) => {
-                add_special_tokens_to_pack(&source, pack, tokenizer, special_tokens, &mut findings)?
+                let separator = pack.find_separator(tokenizer, layout);
+                add_special_tokens_to_pack(
+                    &source,
+                    pack,
+                    tokenizer,
+                    separator,
+                    special_tokens,
+                    &mut findings,
+                )?
             }
             None => pack,
         }
@@ -259,6 +267,17 @@ impl TokenSequence {
         }
     }
 
+    /// Returns the token between a pack's documents: the tokenizer's usual one, or the model's end
+    /// token if the pack was made with that instead.
+    fn find_separator(&self, tokenizer: &TextTokenizer, layout: TextLayout<'_>) -> Option<u32> {
+        let usual = tokenizer.end_of_text();
+        // With `reads_all_files`, the documents must stay those that stored jobs began with.
+        let special_tokens = layout.special_tokens.filter(|_| !layout.reads_all_files);
+        let model_end = special_tokens.and_then(|tokens| tokens.ends.first().copied());
+        let occurs = |token: &u32| self.width.decode(&self.bytes).any(|it| it == *token);
+        usual.into_iter().chain(model_end).find(occurs).or(usual)
+    }
+
     fn len(&self) -> u64 {
         (self.bytes.len() / self.width.bytes()) as u64
     }
@@ -321,6 +340,7 @@ fn add_special_tokens_to_pack(
     source: &DataSource<'_>,
     pack: TokenSequence,
     tokenizer: &TextTokenizer,
+    separator: Option<u32>,
     special_tokens: SpecialTokens<'_>,
     findings: &mut ChannelFindings,
 ) -> Result<TokenSequence, DataError> {
@@ -329,7 +349,6 @@ fn add_special_tokens_to_pack(
         return Ok(pack);
     }
 
-    let separator = tokenizer.end_of_text();
     if separator.is_none() {
         findings.warn(
             "this pack does not record where its texts end: pass the text files to the job instead",

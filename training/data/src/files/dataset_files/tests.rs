@@ -133,6 +133,9 @@ fn random_folders_give_the_same_documents_loaded_streamed_and_packed() {
             output: output.clone(),
             tokenizer: None,
             extensions: Vec::new(),
+            encoding: None,
+            text_column: None,
+            end_token: None,
             allow_skipped: false,
             progress: &mut |_, _| {},
         });

@@ -70,7 +70,16 @@ fn stream_tokens(
     layout: TextLayout<'_>,
     sizes: TextSizes,
 ) -> Result<(String, u64), DataError> {
-    let channel = &Channel::new("train", Path::new("corpus"));
+    stream_channel(&Channel::new("train", Path::new("corpus")), stream, tokenizer, layout, sizes)
+}
+
+fn stream_channel(
+    channel: &Channel<'_>,
+    stream: &Arc<dyn StreamedFiles>,
+    tokenizer: &TextTokenizer,
+    layout: TextLayout<'_>,
+    sizes: TextSizes,
+) -> Result<(String, u64), DataError> {
     let files = &ShardReader::new("train", stream);
     let mut findings = ChannelFindings::default();
     let shards = RawText { channel, files, tokenizer, layout, sizes }.open(&mut findings)?;
@@ -122,6 +131,43 @@ fn separators_and_special_tokens_match_those_of_loaded_text() {
     assert_same_tokens(9, &without_end, TextLayout::default());
     assert_same_tokens(10, &with_end, TextLayout::default());
     assert_same_tokens(11, &with_end, TextLayout { special_tokens, ..TextLayout::default() });
+}
+
+#[test]
+fn a_declared_encoding_gives_the_tokens_of_utf8_loaded_and_streamed() {
+    let tokenizer = &TextTokenizer::byte_level();
+    let layout = TextLayout::default();
+    for (name, text) in [("a.jsonl", json_lines(&texts(0))), ("a.txt", texts(0).concat())] {
+        let utf8 = InMemoryFiles::shared([(name, text.clone().into_bytes())]);
+        let expected = stream_tokens(&utf8, tokenizer, layout, SMALL).unwrap().0;
+
+        let bytes = encoding_rs::WINDOWS_1252.encode(&text).0.into_owned();
+        let folder = TestFolder::with_files(&[(name, &bytes[..])]);
+        let path = folder.path("");
+        let content_type = Some("text/plain; charset=cp1252");
+        let channel = &Channel { content_type, ..Channel::new("train", &path) };
+        assert_eq!(open_tokens(channel, 1, 256).unwrap().digest(), expected.as_str());
+
+        let stream = InMemoryFiles::shared([(name, bytes)]);
+        assert!(stream_bytes(&stream).is_err(), "nothing is guessed");
+        for sizes in [SMALL, TextSizes::DEFAULT] {
+            let streamed = stream_channel(channel, &stream, tokenizer, layout, sizes).unwrap();
+            assert_eq!(streamed.0, expected);
+        }
+    }
+}
+
+#[test]
+fn a_mistyped_text_column_lists_the_keys() {
+    let layout = TextLayout { text_column: Some("txet"), ..TextLayout::default() };
+    for name in ["a.jsonl", "a.txt"] {
+        let stream = InMemoryFiles::shared([(name, json_lines(&texts(0)).into_bytes())]);
+        for sizes in [SMALL, TextSizes::DEFAULT] {
+            let result = stream_tokens(&stream, &TextTokenizer::byte_level(), layout, sizes);
+            let error = result.unwrap_err().to_string();
+            assert!(error.contains("`txet` (keys of the first row: `text`)"), "{error}");
+        }
+    }
 }
 
 #[test]

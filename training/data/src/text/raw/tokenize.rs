@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::path::Path;
 
 use encoding_rs::{Encoding, UTF_8};
-use table_reader::{DecodedContent, ParquetFile, TableSource, Utf8Reader, decode};
+use table_reader::{DecodedContent, ParquetFile, TableSource, Utf8Reader, decode_as};
 
 use super::blocks::Boundary;
 use super::{FileSlice, PartSummary, RawText};
@@ -14,7 +14,10 @@ use crate::files::dataset_files::is_named_like_corpus;
 use crate::files::range_reader::{RangeReader, StreamedChunks};
 use crate::files::source::{DataSource, XZ_MAGIC, detect_archive, has_extension};
 use crate::findings::ChannelFindings;
-use crate::text::json_rows::{ROW_FORMAT_HINT, RowFormat, TEXT_COLUMN_HINT, resembles_object};
+use crate::text::json_rows::{
+    ROW_FORMAT_HINT, RowFormat, TEXT_COLUMN_HINT, describe_missing_key, describe_unrecognized_rows,
+    resembles_object,
+};
 use crate::text::layout::{TextDocument, TextLayout};
 use crate::text::loss_masking::FineTuningOptions;
 use crate::text::pack::TokenWriter;
@@ -68,6 +71,7 @@ pub(super) fn tokenize_part(
     // Examples of any length are refused, so that the result does not depend on the job's limit.
     let tuning = text.layout.tuning.map(|it| FineTuningOptions { max_length: usize::MAX, ..it });
     let mut summary = PartSummary::default();
+    let encoding = text.channel.source().encoding()?;
 
     let open = |slice: &FileSlice| RangeReader::new(&text.files.stream, slice.file, 0..u64::MAX);
     let mut readers = Vec::from_iter(slices.iter().map(open));
@@ -82,6 +86,7 @@ pub(super) fn tokenize_part(
             // A shard that is not text is damaged, and must not just be listed as skipped.
             expects_text: is_named_like_corpus(&path),
             path,
+            encoding,
         };
         let mut tokenizer = SliceTokenizer {
             text,
@@ -111,6 +116,8 @@ pub(super) fn tokenize_part(
 struct LargeFile {
     /// Yields the whole content, decompressed, in an encoding that is compatible with ASCII.
     reader: TextReader,
+    /// The encoding of what `reader` yields.
+    encoding: &'static Encoding,
     /// Whether `reader` yields the stored bytes. If not, the first slice reads the whole file.
     can_seek: bool,
     /// `None` for plain text.
@@ -174,17 +181,19 @@ impl<W: Write> SliceTokenizer<'_, '_, W> {
         if may_be_small && head.len() as u64 <= whole_file_bytes {
             let file = self.file;
             self.with_row_reader(&file.name, |rows| {
-                file.read_decoded(decode(head), rows.layout, rows.findings, rows.on_text)
+                let content = decode_as(head, file.encoding);
+                file.read_decoded(content, rows.layout, rows.findings, rows.on_text)
             })?;
             return Ok(None);
         }
 
         let name = self.file.name.as_str();
         let sample = &head[..head.len().min(HEAD_BYTES as usize)];
-        let encoding = match (Encoding::for_bom(sample), decode(sample.to_vec())) {
+        let declared = self.file.encoding;
+        let encoding = match (Encoding::for_bom(sample), decode_as(sample.to_vec(), declared)) {
             (Some((encoding, _)), _) => encoding,
             // The sample may end inside a character. Real damage is found in its block.
-            (None, DecodedContent::Text(..) | DecodedContent::Damaged(_)) => UTF_8,
+            (None, DecodedContent::Text(..) | DecodedContent::Damaged(_)) => declared,
             (None, DecodedContent::NotText) => {
                 self.file.record_not_text(findings);
                 return Ok(None);
@@ -195,8 +204,11 @@ impl<W: Write> SliceTokenizer<'_, '_, W> {
         self.file.check_not_table(&sample, self.layout).map_err(FileError::Unusable)?;
 
         let mut reader: TextReader = Box::new(BufReader::new(Cursor::new(head).chain(reader)));
-        if !encoding.is_ascii_compatible() {
+        if encoding != UTF_8 {
             findings.note_file(&format!("read as {}", encoding.name()), name);
+        }
+        let block_encoding = if encoding.is_ascii_compatible() { encoding } else { UTF_8 };
+        if encoding != block_encoding {
             reader = Box::new(Utf8Reader::with_encoding(encoding, Box::new(reader)));
         }
 
@@ -205,11 +217,13 @@ impl<W: Write> SliceTokenizer<'_, '_, W> {
             !self.layout.trusts_names() && !sample.contains('\n') && resembles_object(&sample);
         if starts_with_long_row || self.file.holds_rows(&sample, self.layout) {
             let mut first_lines = Boundary::Line.read_block(&mut reader, HEAD_BYTES)?;
-            if self.detect_row_format(&first_lines).is_err() {
+            if self.detect_row_format(&first_lines, block_encoding).is_err() {
                 // One long and unusable row may fill the first block.
                 first_lines.extend(Boundary::Line.read_block(&mut reader, HEAD_BYTES)?);
             }
-            let format = self.detect_row_format(&first_lines).map_err(FileError::Unusable)?;
+            let format = self
+                .detect_row_format(&first_lines, block_encoding)
+                .map_err(FileError::Unusable)?;
             findings.note_file(&format.description(self.layout), name);
             row_format = Some(format);
             reader = Box::new(Cursor::new(first_lines).chain(reader));
@@ -217,22 +231,32 @@ impl<W: Write> SliceTokenizer<'_, '_, W> {
 
         findings.count_used_file();
         let can_seek = !is_compressed && encoding.is_ascii_compatible();
-        Ok(Some(LargeFile { reader, can_seek, row_format }))
+        Ok(Some(LargeFile { reader, encoding: block_encoding, can_seek, row_format }))
     }
 
-    fn detect_row_format(&self, first_lines: &[u8]) -> Result<RowFormat, String> {
-        let text = String::from_utf8_lossy(first_lines);
-        let rows = text.trim_start_matches('\u{feff}').lines().filter(|it| !it.trim().is_empty());
+    fn detect_row_format(
+        &self,
+        first_lines: &[u8],
+        encoding: &'static Encoding,
+    ) -> Result<RowFormat, String> {
+        // Invalid bytes are reported when their block is read.
+        let text = encoding.decode_with_bom_removal(first_lines).0;
+        let rows = text.lines().filter(|it| !it.trim().is_empty());
         RowFormat::detect(rows.take(FORMAT_DETECTION_ROWS), self.layout)?.ok_or_else(|| {
+            let first_row = text.trim_start().lines().next().unwrap_or_default();
+            let detail = describe_unrecognized_rows(first_row, first_row);
+            if let Some(key) = self.layout.text_column {
+                return describe_missing_key(key, &detail);
+            }
             format!(
-                "its first line is not a row in a known format: {TEXT_COLUMN_HINT}, \
+                "its first line is not a row in a known format{detail}: {TEXT_COLUMN_HINT}, \
                  {ROW_FORMAT_HINT}, or rename it to .txt to train on it as plain text"
             )
         })
     }
 
     fn read_large_file(&mut self, file: LargeFile) -> Result<(), FileError> {
-        let LargeFile { mut reader, can_seek, row_format } = file;
+        let LargeFile { mut reader, encoding, can_seek, row_format } = file;
         let boundary = if row_format.is_some() { Boundary::Line } else { Boundary::Word };
         let mut range = 0..self.file_size();
         if can_seek && self.slice.bytes != range {
@@ -251,7 +275,7 @@ impl<W: Write> SliceTokenizer<'_, '_, W> {
             let block = boundary.read_block(&mut reader, self.text.sizes.block_bytes)?;
             let block_start = offset;
             offset += block.len() as u64;
-            let content = Self::decode_block(block, block_start)?;
+            let content = Self::decode_block(block, encoding, block_start)?;
 
             if let Some(row_format) = row_format {
                 let lines = content.lines().zip(&mut line_numbers);
@@ -287,9 +311,13 @@ impl<W: Write> SliceTokenizer<'_, '_, W> {
         Ok(offset + length as u64)
     }
 
-    fn decode_block(block: Vec<u8>, offset: u64) -> Result<String, FileError> {
-        let problem = match decode(block) {
-            DecodedContent::Text(text, encoding) if encoding == UTF_8 => return Ok(text),
+    fn decode_block(
+        block: Vec<u8>,
+        encoding: &'static Encoding,
+        offset: u64,
+    ) -> Result<String, FileError> {
+        let problem = match decode_as(block, encoding) {
+            DecodedContent::Text(text, found) if found == encoding => return Ok(text),
             DecodedContent::Damaged(reason) => reason,
             _ => "NUL bytes or other binary data".to_owned(),
         };
