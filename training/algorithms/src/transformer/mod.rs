@@ -223,6 +223,13 @@ impl Algorithm for Transformer {
         let train = open_channel(Channel::require(spec, channels, "train")?)?;
         let split = |data: TokenDataset| data.split(validation_fraction);
         let mut datasets = JobDatasets::open(spec, channels, train, open_channel, split)?;
+        if datasets.train.len() > 1 && datasets.train.iter().any(Dataset::is_packed) {
+            return Err(AlgorithmError::Hyperparameters(
+                "channels with a `weight` cannot be mixed as whole conversations or completions: \
+                 put their files into one channel, or set hyperparameters.loss_on = \"windows\""
+                    .into(),
+            ));
+        }
         let sample_count = datasets.train.iter().map(Dataset::len).sum();
         let train = &mut datasets.train[0];
 

@@ -55,20 +55,37 @@ impl<'a> ExampleCollector<'a> {
             return Ok(Some(text));
         }
 
+        self.add(text.sequences)?;
+        self.unchecked_text += &text.content;
+        if self.unchecked_text.len() >= BATCH_BYTES {
+            self.check_characters();
+        }
+        Ok(None)
+    }
+
+    /// Stores the sequences of one example.
+    pub(crate) fn add(&mut self, sequences: Vec<TrainingSequence>) -> Result<(), DataError> {
         self.token_count +=
-            text.sequences.iter().map(|sequence| sequence.tokens.len() as u64).sum::<u64>();
+            sequences.iter().map(|sequence| sequence.tokens.len() as u64).sum::<u64>();
         if self.token_count * size_of::<u32>() as u64 > MAX_CHANNEL_BYTES {
             return Err(self.source.malformed(format!(
                 "contains more than {MAX_CHANNEL_BYTES} bytes of tokens, the in-memory limit per rank"
             )));
         }
 
-        self.examples.push(text.sequences.into_iter().map(Arc::new).collect());
-        self.unchecked_text += &text.content;
-        if self.unchecked_text.len() >= BATCH_BYTES {
-            self.check_characters();
-        }
-        Ok(None)
+        self.examples.push(sequences.into_iter().map(Arc::new).collect());
+        Ok(())
+    }
+
+    /// Returns the sequences of each example, without packing them.
+    pub(crate) fn into_sequences(
+        mut self,
+        findings: &mut ChannelFindings,
+    ) -> Vec<Vec<TrainingSequence>> {
+        self.check_characters();
+        findings.warn_unknown_character(self.first_unknown_char);
+        let examples = self.examples.into_iter();
+        examples.map(|example| example.into_iter().map(Arc::unwrap_or_clone).collect()).collect()
     }
 
     fn check_characters(&mut self) {

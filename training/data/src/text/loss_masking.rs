@@ -8,6 +8,8 @@
 use std::collections::BTreeSet;
 use std::ops::Range;
 
+use serde::{Deserialize, Serialize};
+
 use crate::text::conversation::{Conversation, Message};
 use crate::text::layout::{ChatRenderer, RenderScope, SpecialTokens};
 use crate::tokenizer::TextTokenizer;
@@ -87,7 +89,7 @@ pub struct FineTuningOptions<'a> {
 }
 
 /// A sequence of tokens that attend to each other.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct TrainingSequence {
     pub(crate) tokens: Vec<u32>,
     /// The ranges that contribute to the loss, in order. There is at least one, and none includes

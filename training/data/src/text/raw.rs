@@ -3,6 +3,9 @@
 //! The listing is divided into *parts*: groups of small files, and byte ranges of large ones. Each
 //! part is one [preparation task](crate::StreamedFiles::prepare). Its result holds the tokens, then
 //! a [`PartSummary`] as JSON, then that JSON's length as 8 little-endian bytes.
+//!
+//! Fine-tuning examples are part of the summary. They are packed into samples across the whole
+//! channel, so every rank keeps them in memory.
 
 mod blocks;
 #[cfg(test)]
@@ -15,7 +18,9 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use super::examples::ExampleCollector;
 use super::layout::TextLayout;
+use super::loss_masking::TrainingSequence;
 use super::pack::TokenWidth;
 use super::shards::{TokenShard, TokenShards, holds_token_shards};
 use super::tokens::check_document_count;
@@ -73,6 +78,12 @@ struct PartSummary {
     /// The bytes of tokens from files that are too large for the in-memory loader.
     oversized_bytes: u64,
     findings: ChannelFindings,
+    /// Whether the part must be read again, with the job's settings for examples.
+    #[serde(default)]
+    stopped_at_example: bool,
+    /// The sequences of each fine-tuning example.
+    #[serde(default)]
+    examples: Vec<Vec<TrainingSequence>>,
 }
 
 /// Returns whether to open a text channel as a stream: if it holds token shards, or so much text
@@ -115,19 +126,28 @@ pub(super) struct RawText<'a> {
 }
 
 impl RawText<'_> {
-    /// Tokenizes the parts that have no stored result yet, and returns all tokens.
-    pub(super) fn open(&self, findings: &mut ChannelFindings) -> Result<TokenShards, DataError> {
+    /// Tokenizes the parts that have no stored result yet, and returns the tokens of all plain text.
+    /// Fine-tuning examples go to `examples`.
+    pub(super) fn open(
+        &self,
+        findings: &mut ChannelFindings,
+        examples: &mut ExampleCollector<'_>,
+    ) -> Result<TokenShards, DataError> {
         let data_files =
             self.files.text_files(self.channel, self.layout.reads_all_files, findings)?;
         let is_optional = self.files.stream.is_optional();
 
         let not_streamed = || DataError::NotStreamed { channel: self.channel.name.to_owned() };
-        let results = match self.tokenize(&data_files) {
-            // Fine-tuning examples can only be loaded.
-            Err(DataError::Malformed { .. }) if is_optional => return Err(not_streamed()),
-            results => results?,
-        };
-        let summaries = read_summaries(&results)?;
+        let mut results = self.tokenize(&data_files, false)?;
+        let mut summaries = read_summaries(&results, examples)?;
+        if summaries.iter().any(|summary| summary.stopped_at_example) {
+            // Examples are kept in memory either way.
+            if is_optional {
+                return Err(not_streamed());
+            }
+            results = self.tokenize(&data_files, true)?;
+            summaries = read_summaries(&results, examples)?;
+        }
         let shards = self.join_parts(results, &summaries);
         if is_optional && self.fits_in_memory(&shards, &summaries) {
             return Err(not_streamed());
@@ -140,9 +160,18 @@ impl RawText<'_> {
         Ok(shards)
     }
 
-    fn tokenize(&self, data_files: &[usize]) -> Result<ShardReader, DataError> {
+    fn tokenize(
+        &self,
+        data_files: &[usize],
+        keeps_examples: bool,
+    ) -> Result<ShardReader, DataError> {
         let parts = self.plan_parts(data_files);
-        let settings = self.hash_settings();
+        let mut settings = self.hash_settings();
+        if let Some(tuning) = self.layout.tuning.filter(|_| keeps_examples) {
+            let tokens = tuning.special_tokens;
+            let options = (tokens.start, tokens.ends, tuning.loss_on_prompts, tuning.max_length);
+            settings.update(format!("{options:?}").as_bytes());
+        }
         let keys = Vec::from_iter(parts.iter().map(|slices| {
             let mut hasher = settings.clone();
             for FileSlice { file, bytes } in slices {
@@ -153,8 +182,11 @@ impl RawText<'_> {
         }));
 
         let compute = |part: usize, output: &mut dyn Write| {
-            let summary = tokenize::tokenize_part(self, &parts[part], &mut *output)?;
-            let mut trailer = serde_json::json!(summary).to_string().into_bytes();
+            let summary =
+                tokenize::tokenize_part(self, &parts[part], keeps_examples, &mut *output)?;
+            let mut trailer = serde_json::to_vec(&summary).map_err(|error| {
+                tokenize::output_name().unwritable(&std::io::Error::from(error))
+            })?;
             trailer.extend((trailer.len() as u64).to_le_bytes());
             output.write_all(&trailer).map_err(|error| tokenize::output_name().unwritable(&error))
         };
@@ -270,12 +302,25 @@ impl RawText<'_> {
     }
 }
 
-fn read_summaries(results: &ShardReader) -> Result<Vec<PartSummary>, DataError> {
+/// Moves each summary's examples to `examples`, which limits their size.
+fn read_summaries(
+    results: &ShardReader,
+    examples: &mut ExampleCollector<'_>,
+) -> Result<Vec<PartSummary>, DataError> {
     let reads = Vec::from_iter((0..results.stream.file_count()).map(|part| {
         let size = results.size(part);
         results.stream.start_read(part, size.saturating_sub(SUMMARY_READ_BYTES)..size)
     }));
-    reads.iter().enumerate().map(|(part, read)| read_summary(results, part, read)).collect()
+
+    let mut summaries = Vec::with_capacity(reads.len());
+    for (part, read) in reads.iter().enumerate() {
+        let mut summary = read_summary(results, part, read)?;
+        for sequences in std::mem::take(&mut summary.examples) {
+            examples.add(sequences)?;
+        }
+        summaries.push(summary);
+    }
+    Ok(summaries)
 }
 
 fn read_summary(

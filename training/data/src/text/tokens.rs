@@ -122,8 +122,13 @@ pub fn open_text(
     let mut shards = None;
     let mut sequence = if let Some(stream) = channel.stream {
         let files = ShardReader::new(channel.name, stream);
-        let shards = shards.insert(open_stream(channel, files, tokenizer, layout, &mut findings)?);
-        TokenSequence::describe_shards(shards, tokenizer, vocabulary as u32)
+        let opened = open_stream(channel, files, tokenizer, layout, &mut findings, &mut examples)?;
+        match examples.count() {
+            0 => {
+                TokenSequence::describe_shards(shards.insert(opened), tokenizer, vocabulary as u32)
+            }
+            _ => TokenSequence::load_plain_text(&source, &opened, tokenizer)?,
+        }
     } else if is_pack(&source)? {
         findings.count_used_file();
         let pack = read_pack(&source)?;
@@ -227,10 +232,12 @@ fn open_stream(
     tokenizer: &TextTokenizer,
     layout: TextLayout<'_>,
     findings: &mut ChannelFindings,
+    examples: &mut ExampleCollector<'_>,
 ) -> Result<TokenShards, DataError> {
     if !files.is_mostly_shards()? {
         let sizes = TextSizes::DEFAULT;
-        return RawText { channel, files: &files, tokenizer, layout, sizes }.open(findings);
+        return RawText { channel, files: &files, tokenizer, layout, sizes }
+            .open(findings, examples);
     }
 
     let data_files = files.text_files(channel, layout.reads_all_files, findings)?;
@@ -265,6 +272,30 @@ impl TokenSequence {
             tokenizer: header.map_or(job_tokenizer, |header| &header.tokenizer).to_vec(),
             digest: shards.digest.clone(),
         }
+    }
+
+    /// Reads the tokenized plain text of a streamed channel that also has examples, with which it
+    /// is packed.
+    fn load_plain_text(
+        source: &DataSource<'_>,
+        shards: &TokenShards,
+        tokenizer: &TextTokenizer,
+    ) -> Result<Self, DataError> {
+        let token_bytes = shards.token_bytes as u64;
+        if shards.token_count() * token_bytes > MAX_CHANNEL_BYTES {
+            return Err(source.malformed(format!(
+                "has whole examples and more than {MAX_CHANNEL_BYTES} bytes of other tokens, the \
+                 in-memory limit per rank: set hyperparameters.loss_on = \"windows\""
+            )));
+        }
+
+        let mut bytes = Vec::new();
+        for shard in shards.shards.iter().filter(|shard| !shard.tokens.is_empty()) {
+            let end = shard.data_offset + (shard.tokens.end - shard.tokens.start) * token_bytes;
+            bytes.extend(shards.files.read(shard.file, shard.data_offset..end)?);
+        }
+        let vocabulary = tokenizer.vocabulary_size() as u32;
+        Ok(Self { bytes, ..Self::describe_shards(shards, tokenizer, vocabulary) })
     }
 
     /// Returns the token between a pack's documents: the tokenizer's usual one, or the model's end

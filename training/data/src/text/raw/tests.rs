@@ -82,7 +82,10 @@ fn stream_channel(
 ) -> Result<(String, u64), DataError> {
     let files = &ShardReader::new("train", stream);
     let mut findings = ChannelFindings::default();
-    let shards = RawText { channel, files, tokenizer, layout, sizes }.open(&mut findings)?;
+    let source = channel.source();
+    let mut examples = ExampleCollector::new(&source, None);
+    let text = RawText { channel, files, tokenizer, layout, sizes };
+    let shards = text.open(&mut findings, &mut examples)?;
 
     let mut hasher = blake3::Hasher::new();
     for TokenShard { file, data_offset, tokens } in &shards.shards {
@@ -216,13 +219,26 @@ fn an_overlong_row_costs_only_itself() {
 }
 
 #[test]
-fn whole_examples_are_refused() {
-    let row = json!({ "prompt": "a", "completion": "b" }).to_string();
-    let stream = InMemoryFiles::shared([("a.jsonl", row.into_bytes())]);
-    let channel = Channel { stream: Some(&stream), ..Channel::new("train", Path::new("corpus")) };
+fn streamed_examples_have_the_tokens_and_loss_masks_of_loaded_ones() {
+    let completion = json!({ "prompt": "a question", "completion": "an answer" });
+    let chat = json!({ "messages": [
+        { "role": "user", "content": "hi" }, { "role": "assistant", "content": "hello" },
+    ]});
+    let files = [
+        ("a.jsonl", format!("{completion}\n{completion}\n").into_bytes()),
+        ("b.jsonl.gz", gzip(format!("{chat}\n"))),
+        ("c.txt", b"plain text".to_vec()),
+    ];
+    let folder = TestFolder::with_files(&Vec::from_iter(files.iter().map(|it| (it.0, &it.1[..]))));
+    let path = folder.path("");
+    let channel = Channel::new("train", &path);
+    let loaded = open_tokens(&channel, 16, 256).unwrap();
 
-    let error = open_tokens(&channel, 1, 256).unwrap_err().to_string();
-    assert!(error.contains("`a.jsonl`: has conversations or completions"), "{error}");
+    let stream = InMemoryFiles::shared(files);
+    let streamed = open_tokens(&Channel { stream: Some(&stream), ..channel }, 16, 256).unwrap();
+    // The digest of examples covers their loss masks.
+    assert!(streamed.is_packed());
+    assert_eq!((streamed.digest(), streamed.len()), (loaded.digest(), loaded.len()));
 }
 
 #[derive(Debug)]

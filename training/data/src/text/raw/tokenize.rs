@@ -14,6 +14,7 @@ use crate::files::dataset_files::is_named_like_corpus;
 use crate::files::range_reader::{RangeReader, StreamedChunks};
 use crate::files::source::{DataSource, XZ_MAGIC, detect_archive, has_extension};
 use crate::findings::ChannelFindings;
+use crate::text::examples::ExampleCollector;
 use crate::text::json_rows::{
     ROW_FORMAT_HINT, RowFormat, TEXT_COLUMN_HINT, describe_missing_key, describe_unrecognized_rows,
     resembles_object,
@@ -58,20 +59,27 @@ pub(super) fn output_name() -> DataSource<'static> {
     DataSource::without_channel(Path::new("prepared data"))
 }
 
-/// Writes the tokens of `slices` to `output`.
+/// Writes the tokens of `slices` to `output`. Unless `keeps_examples` is set, this stops at the
+/// first fine-tuning example.
 pub(super) fn tokenize_part(
     text: &RawText<'_>,
     slices: &[FileSlice],
+    keeps_examples: bool,
     output: impl Write,
 ) -> Result<PartSummary, DataError> {
     let target = output_name();
     let writer = TokenWriter::new(output, text.tokenizer.vocabulary_size() as u32);
     let mut packer =
         DocumentPacker::new(&target, text.tokenizer, text.layout.special_tokens, writer).for_part();
-    // Examples of any length are refused, so that the result does not depend on the job's limit.
-    let tuning = text.layout.tuning.map(|it| FineTuningOptions { max_length: usize::MAX, ..it });
+    let tuning = text.layout.tuning.map(|it| match keeps_examples {
+        true => it,
+        // The tokens of plain text must not depend on the job's limit, so that other jobs reuse them.
+        false => FineTuningOptions { max_length: usize::MAX, ..it },
+    });
+    let source = text.channel.source();
+    let mut examples = ExampleCollector::new(&source, tuning);
     let mut summary = PartSummary::default();
-    let encoding = text.channel.source().encoding()?;
+    let encoding = source.encoding()?;
 
     let open = |slice: &FileSlice| RangeReader::new(&text.files.stream, slice.file, 0..u64::MAX);
     let mut readers = Vec::from_iter(slices.iter().map(open));
@@ -94,6 +102,7 @@ pub(super) fn tokenize_part(
             slice,
             file: &file,
             packer: &mut packer,
+            examples: keeps_examples.then_some(&mut examples),
             summary: &mut summary,
         };
 
@@ -102,12 +111,14 @@ pub(super) fn tokenize_part(
             Err(FileError::Unusable(reason)) => {
                 summary.findings.record_unusable_file(&reason, file.name)
             }
+            Err(FileError::Fatal(_)) if summary.stopped_at_example => break,
             Err(FileError::Fatal(error)) => return Err(error),
         }
     }
 
     packer.finish(&mut summary.findings)?;
-    let document_count = packer.document_count;
+    let document_count = packer.document_count + examples.count();
+    summary.examples = examples.into_sequences(&mut summary.findings);
     let (_, token_count, digest, _) = packer.writer.finish();
     Ok(PartSummary { token_count, document_count, digest: digest.to_string(), ..summary })
 }
@@ -131,6 +142,8 @@ struct SliceTokenizer<'a, 'packer, W> {
     slice: &'a FileSlice,
     file: &'a TextFile,
     packer: &'a mut DocumentPacker<'packer, W>,
+    /// If `None`, an example stops the part.
+    examples: Option<&'a mut ExampleCollector<'packer>>,
     summary: &'a mut PartSummary,
 }
 
@@ -365,17 +378,17 @@ impl<W: Write> SliceTokenizer<'_, '_, W> {
         file_name: &str,
         read: impl FnOnce(&mut TextRowReader<'_>) -> T,
     ) -> T {
+        let PartSummary { findings, stopped_at_example, .. } = &mut *self.summary;
         let on_text = &mut |document: TextDocument| {
             if document.sequences.is_empty() {
                 return self.packer.add(document);
             }
-            Err(self.text.files.malformed(
-                self.slice.file,
-                "has conversations or completions, which cannot be streamed as whole examples: \
-                 remove the channel's `stream` and `weight`, or set hyperparameters.loss_on = \"windows\"",
-            ))
+            if let Some(examples) = self.examples.as_mut() {
+                return examples.add_if_example(document).map(drop);
+            }
+            *stopped_at_example = true;
+            Err(DataError::NotStreamed { channel: self.text.channel.name.to_owned() })
         };
-        let findings = &mut self.summary.findings;
         read(&mut TextRowReader { file_name, layout: self.layout, findings, on_text })
     }
 }
