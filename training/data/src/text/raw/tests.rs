@@ -215,6 +215,7 @@ fn an_overlong_row_costs_only_itself() {
             Channel { stream: Some(&stream), ..Channel::new("train", Path::new("corpus")) };
         open_tokens(&channel, 1, 256).unwrap().report().tokens
     };
+    assert_eq!(count_tokens(format!("{rows}{long_row}{rows}")), count_tokens(rows.repeat(2)));
     assert_eq!(count_tokens(long_row + rows.as_str()), count_tokens(rows));
 }
 
