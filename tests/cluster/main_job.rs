@@ -118,7 +118,13 @@ fn check_gpt_survives_all_failures(device: Device) {
     let job = environment.write_job(device);
     let baseline = environment.run_baseline(&job, device);
 
-    let layout = ClusterLayout { subnet: 1, host_count: 4, coordinator_count: 3, device };
+    let layout = ClusterLayout {
+        subnet: 1,
+        host_count: 4,
+        coordinator_count: 3,
+        device,
+        runs_scripts: false,
+    };
     let mut original_cluster =
         MultiHostCluster::start(&environment.folder, layout, &environment.proxy.address);
     submit(&job, &original_cluster.config, &[]).wait_for_checkpoint(FIRST_CHECKPOINT_STEP);
@@ -176,8 +182,13 @@ fn an_upload_cut_off_by_a_spot_deadline_leaves_the_previous_checkpoint_usable() 
     let job = environment.write_job(Device::Cpu);
     let baseline = environment.run_baseline(&job, Device::Cpu);
 
-    let layout =
-        ClusterLayout { subnet: 1, host_count: 1, coordinator_count: 1, device: Device::Cpu };
+    let layout = ClusterLayout {
+        subnet: 1,
+        host_count: 1,
+        coordinator_count: 1,
+        device: Device::Cpu,
+        runs_scripts: false,
+    };
     let mut cluster =
         MultiHostCluster::start(&environment.folder, layout, &environment.proxy.address);
     let mut job_process =
@@ -235,8 +246,13 @@ fn a_pytorch_script_survives_leader_and_host_failures_within_rounding_error() {
     pause_after(LAST_STEP);
     let baseline = run_script(&environment.folder.join("undisturbed"), &["--local"]);
 
-    let layout =
-        ClusterLayout { subnet: 1, host_count: 3, coordinator_count: 3, device: Device::Cpu };
+    let layout = ClusterLayout {
+        subnet: 1,
+        host_count: 3,
+        coordinator_count: 3,
+        device: Device::Cpu,
+        runs_scripts: true,
+    };
     let mut original_cluster =
         MultiHostCluster::start(&environment.folder, layout, &environment.s3.address);
     pause_after(FIRST_CHECKPOINT_STEP + 1);

@@ -41,6 +41,8 @@ pub enum Device {
 /// The shape of a new cluster.
 #[derive(Clone, Copy)]
 pub struct ClusterLayout {
+    /// Whether the cluster runs users' scripts, whose ranks cannot encrypt their traffic.
+    pub runs_scripts: bool,
     /// Gives each cluster in a test distinct addresses and folders.
     pub subnet: u8,
     /// Each host runs a worker with one slot.
@@ -101,7 +103,7 @@ impl MultiHostCluster {
              [worker]
              slots = 1
              gpus = {gpus}
-             plaintext_data = {uses_nccl}
+             plaintext_data = {plaintext_data}
              shared_memory = false
              notices = {{ sources = ['file'], file = 'spot-notice', interval = '100ms' }}
              [store]
@@ -109,7 +111,7 @@ impl MultiHostCluster {
              s3 = {{ endpoint = 'http://{s3_address}', allow_http = true, access_key_id = 'test', secret_access_key = 'test' }}",
             disk = disk.display(),
             members = members.join(", "),
-            uses_nccl = self.layout.device == Device::MockGpu,
+            plaintext_data = self.layout.runs_scripts || self.layout.device == Device::MockGpu,
             gpus = u32::from(self.layout.device == Device::MockGpu),
         );
 

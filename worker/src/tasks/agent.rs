@@ -13,7 +13,7 @@ use api::protocol::session::{
 };
 use api::protocol::tenant::Tenant;
 use api::resources::GrantedResources;
-use api::{Generation, TaskId};
+use api::{ExitClass, Generation, TaskId};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tracing::{info, warn};
@@ -21,6 +21,7 @@ use tracing::{info, warn};
 use crate::host::folder::WorkerFolder;
 use crate::setup::{TaskSetup, reason_to_decline};
 use crate::tasks::context::WorkerContext;
+use crate::tasks::plaintext::{PLAINTEXT_ERROR, needs_plaintext_data};
 use crate::tasks::program::TaskProgram;
 use crate::tasks::task::{Task, TaskHandle};
 
@@ -257,6 +258,19 @@ impl TaskManager {
             let is_full = used_slots >= self.slots && !start.assignment.shares_slot();
             if has_older || is_full {
                 still_pending.push(start);
+                continue;
+            }
+            if let Assignment::Command(command) = &*start.assignment
+                && needs_plaintext_data(&command.spec, &self.context.data_plane)
+            {
+                // Report a user's error, so that the leader does not suspect the host.
+                let cause = ExitCause::Code {
+                    code: ExitClass::Usage.code().into(),
+                    message: PLAINTEXT_ERROR.into(),
+                    retryable: false,
+                    damaged_checkpoint: None,
+                };
+                self.context.ledger.record_exit(&start.task, cause);
                 continue;
             }
             if !self.begin_setup(&start) {

@@ -12,6 +12,7 @@ pub(crate) mod context;
 pub(crate) mod descendants;
 pub(crate) mod ledger;
 pub(crate) mod memory;
+mod plaintext;
 pub(crate) mod process;
 pub(crate) mod program;
 pub(crate) mod run_folder;
