@@ -430,7 +430,12 @@ mod tests {
             ("a.csv", "prompt,completion\na,b".into(), 0, "is a table"),
         ] {
             let folder = TestFolder::with_files(&[(name, content.as_bytes())]);
-            let file = TextFile { path: folder.path(name), name: name.into(), expects_text: true };
+            let file = TextFile {
+                path: folder.path(name),
+                name: name.into(),
+                expects_text: true,
+                encoding: UTF_8,
+            };
             let mut findings = ChannelFindings::default();
             let mut text_count = 0;
             let mut collect = |_| {
