@@ -1,7 +1,9 @@
 """The scenarios of base_models.rs. Usage: base_models.py CLUSTER FOLDER SCENARIO"""
 
 import os
+import shutil
 import signal
+import subprocess
 import sys
 
 sys.dont_write_bytecode = True
@@ -76,6 +78,35 @@ def deleted_base():
     assert weights("bucket", job) == expected
     # One download serves the hashing, both ranks and the final save.
     assert 1 <= server.sent_bytes / model_bytes < 1.1, server.sent_bytes
+
+
+def deleted_sharded_base():
+    start_with_base_in_bucket(workers=1)
+    train("shards", "resources.ranks=1", "output.shard_size=32MiB")
+    keys = []
+    for path in (folder / "c/store" / status("shards")["model"]["key"]).glob("model*"):
+        keys.append(f"shards/{path.name}")
+        server.objects[keys[-1]] = GeneratedObject.from_bytes(path.read_bytes())
+
+    lora = ["hyperparameters.lora_rank=2", "stop.max_steps=5", "resources.ranks=2"]
+    expected = train("folder", *lora, "model.from=shards")
+    job = submit("bucket", *SETTINGS, *lora, "channels.model.uri=s3://generated/shards")
+    wait_for_step(job, 1)
+    for key in keys:
+        del server.objects[key]
+    assert weights("bucket", job) == expected
+
+
+def deleted_folder():
+    start_with_base_in_bucket(workers=1)
+    shutil.copytree(folder / "c/store" / status("base")["model"]["key"], folder / "disk")
+    lora = ["hyperparameters.lora_rank=2", "resources.ranks=1", "model.from=./disk"]
+    assert train("first", *lora) == train("second", *lora)
+    assert len(list((folder / "c/store/imported").rglob("model.safetensors"))) == 1
+
+    shutil.rmtree(folder / "disk")
+    resume = [*cluster.base_command, "resume", "first", "--follow", "--set=stop.max_steps=2"]
+    subprocess.run(resume, cwd=folder, env=cluster.env, check=True)
 
 
 def start_over():

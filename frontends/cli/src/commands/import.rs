@@ -2,6 +2,7 @@
 
 pub mod on_demand;
 mod staging;
+pub(super) mod upload;
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -16,7 +17,7 @@ use client::ClusterClient;
 use coordinator_core::kinds::RecordOf;
 use coordinator_core::kinds::model::{Model, ModelFiles};
 use store::keys::{MODEL_DESCRIPTOR, MODEL_WEIGHTS};
-use store::{FileTree, Store, import_weights, keys, model_files};
+use store::{FileTree, Store, keys, model_files};
 
 use crate::args::{GlobalArgs, ImportArgs, WeightFormatArg};
 use crate::context::{
@@ -30,6 +31,7 @@ use crate::output;
 use crate::reader::RecordReader;
 use staging::StagingDir;
 pub(super) use staging::check_staging_space;
+pub(super) use upload::{register_upload, upload_converted_model};
 
 /// The model version tag that records which hub commit was imported.
 const SOURCE_TAG: &str = "imported-from";
@@ -223,41 +225,6 @@ fn join_format_names(formats: &[WeightFormat]) -> String {
     Vec::from_iter(formats.iter().map(|format| format.name())).join(" and ")
 }
 
-/// Copies a converted model to the store.
-pub(super) async fn upload_converted_model(
-    client: &ClusterClient,
-    store_config: &StoreSection,
-    name: &Name,
-    folder: &Path,
-) -> Result<ModelFiles> {
-    let weights = model_files::weights_path(folder);
-    let missing_error = "the converted model is missing";
-    let json = std::fs::read(folder.join(MODEL_DESCRIPTOR)).or_internal(missing_error)?;
-    let algorithm = serve::read_descriptor(&json)?.algorithm;
-
-    let bytes = match model_files::read_index(folder)? {
-        Some(index) => index.file_bytes(),
-        None => weights.metadata().or_internal(missing_error)?.len(),
-    };
-
-    let permissions = client.whoami().await?;
-    let store = Store::open(store_config, &store_config.uri)?
-        .for_project(&permissions.store_prefix)
-        .for_cluster(&permissions.cluster_tag);
-    if let Some(store_dir) = store.folder() {
-        model_files::check_free_space(store_dir, bytes, "the model")?;
-    }
-
-    let bar = output::progress_bar("copying to the store");
-    bar.set_length(bytes);
-    let model_info = import_weights(&store, name, None, json.into(), &weights, &|sent_bytes| {
-        bar.inc(sent_bytes)
-    })
-    .await;
-    bar.finish_and_clear();
-    Ok(ModelFiles { algorithm, artifact: model_info? })
-}
-
 /// Uploads a model's files unconverted, for a model that is served by its own program. Within a
 /// project, identical files get the same store key.
 pub(super) async fn upload_files(
@@ -274,23 +241,6 @@ pub(super) async fn upload_files(
     let key = keys::imported_content(&permissions.store_prefix, &permissions.cluster_tag, &sha256);
     let model_info = store::import_model(&store, folder, key).await?;
     Ok(ModelArtifact { sha256, ..model_info })
-}
-
-/// Registers a model version for files that were uploaded from `folder`.
-pub(super) async fn register_upload(
-    client: &ClusterClient,
-    store_config: &StoreSection,
-    name: Name,
-    ModelFiles { algorithm, artifact: model_info }: ModelFiles,
-    folder: &Path,
-) -> Result<RecordOf<Model>> {
-    let record = client.register(name, &algorithm, model_info.clone()).await?;
-    let store = Store::open(store_config, &store_config.uri)?;
-    store::complete_import(&store, &model_info, folder).await.map_err(|error| {
-        CliError::from(error)
-            .with_hint(format!("`{}` may be incomplete: rerun this command", record.id))
-    })?;
-    Ok(record)
 }
 
 async fn register_and_tag(

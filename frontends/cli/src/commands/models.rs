@@ -8,6 +8,7 @@ mod engine;
 mod explain;
 mod find;
 mod folder;
+pub(super) mod kept_base;
 mod local;
 mod store_uri;
 mod streaming;

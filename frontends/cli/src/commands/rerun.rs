@@ -66,6 +66,10 @@ pub async fn rerun(global: &GlobalArgs, args: &RerunArgs) -> Result<()> {
             let mut updated_job = request.build_job(&client, job, status).await?;
             let folder = updated_job.base_model_changed.then_some(Path::new("."));
             job_file::apply_defaults(global, &mut updated_job.job, folder).await?;
+            if updated_job.base_model_changed {
+                Box::pin(super::models::kept_base::keep_base_model(global, &mut updated_job.job))
+                    .await?;
+            }
             job_file::finalize_job(global, updated_job.finish()).await?.into()
         }
         Some((WorkloadSpec::Command(command), status)) => {

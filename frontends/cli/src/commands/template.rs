@@ -59,6 +59,7 @@ pub async fn from_file(
 async fn job_template(global: &GlobalArgs, args: &SubmitArgs) -> Result<ChildSpec> {
     let mut job = job_file::read_job_to_submit(global, &args.job).await?;
     super::data::check_local_data(&job, Some(job_file::MAX_CHECKED_BYTES))?;
+    Box::pin(super::models::kept_base::keep_base_model(global, &mut job)).await?;
     job.experiment = args.experiment.clone().or(job.experiment);
     Ok(ChildSpec::Workload(library::to_workload(job)?))
 }

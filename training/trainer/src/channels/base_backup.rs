@@ -1,9 +1,10 @@
-//! Keeps a full fine-tune's base model in the store, in case it is deleted or replaced in its
-//! bucket.
+//! Keeps a job's base model in the store, in case it is deleted or replaced in its bucket.
 //!
-//! A job that loses a shard before its first checkpoint starts over, and needs the lost rank's
-//! initial weights too. The ranks divide the copying, so that none has to fetch the whole model.
+//! A full fine-tune that loses a shard before its first checkpoint starts over, and needs the lost
+//! rank's initial weights too. A LoRA job copies the frozen weights into its result. The ranks
+//! divide the copying, so that none has to fetch the whole model.
 
+use std::collections::BTreeMap;
 use std::io::{self, Write};
 use std::ops::Range;
 use std::path::Path;
@@ -24,27 +25,38 @@ const READS_IN_FLIGHT: usize = 4;
 /// Every rank lists all parts while it waits for them.
 const MAX_PARTS: u64 = 256;
 
-/// A copy of `model.safetensors` in the project's prepared data.
+/// A copy of a model's weight files in the project's prepared data.
 #[derive(Clone, Debug)]
 pub(super) struct BaseBackup {
-    /// The file's number in its channel.
-    file: usize,
-    /// The size of every part but the last.
+    /// The number of each file's first part, by the file's number in its channel.
+    first_parts: Arc<BTreeMap<usize, usize>>,
+    /// The size of every part but a file's last.
     part_bytes: u64,
     parts: Arc<dyn StreamedFiles>,
     has_source_failed: Arc<AtomicBool>,
 }
 
 impl BaseBackup {
-    /// Makes or reuses a backup of `model`, if the job could use one and the model is one file.
+    /// Makes or reuses a backup of `model`, if the job could use one.
     pub(super) fn create_if_needed(spec: &JobSpec, model: &dyn StreamedFiles) -> Option<Self> {
-        if !needs_backup(spec) {
+        let all_files = 0..model.file_count();
+        let single_file =
+            all_files.clone().find(|file| model.file_path(*file) == Path::new(MODEL_WEIGHTS));
+        if !needs_backup(spec, single_file.is_some()) {
             return None;
         }
-        let is_weights = |file: &usize| model.file_path(*file) == Path::new(MODEL_WEIGHTS);
-        let file = (0..model.file_count()).find(is_weights)?;
 
-        let backup = Self::create(model, file);
+        let is_shard =
+            |file: &usize| model.file_path(*file).extension().is_some_and(|it| it == "safetensors");
+        let files: Vec<usize> = match single_file {
+            Some(file) => vec![file],
+            None => all_files.filter(is_shard).collect(),
+        };
+        if files.is_empty() {
+            return None;
+        }
+
+        let backup = Self::create(model, &files);
         if let Err(error) = &backup {
             eprintln!(
                 "warning: the base model has no backup, so keep it unchanged until the job ends: \
@@ -54,37 +66,49 @@ impl BaseBackup {
         backup.ok()
     }
 
-    fn create(model: &dyn StreamedFiles, file: usize) -> Result<Self, DataError> {
-        let file_bytes = model.file_size(file);
-        let part_bytes = file_bytes.div_ceil(MAX_PARTS).next_power_of_two().max(REQUEST_BYTES);
-        let ranges = split_aligned(0..file_bytes, part_bytes);
+    fn create(model: &dyn StreamedFiles, files: &[usize]) -> Result<Self, DataError> {
+        let total_bytes: u64 = files.iter().map(|file| model.file_size(*file)).sum();
+        let part_bytes = total_bytes.div_ceil(MAX_PARTS).next_power_of_two().max(REQUEST_BYTES);
 
-        let file_key = model.cache_key(file);
-        let keys = Vec::from_iter(ranges.iter().map(|range| format!("copy {range:?} {file_key}")));
+        let mut first_parts = BTreeMap::new();
+        let mut sources: Vec<(usize, Range<u64>)> = Vec::new();
+        for &file in files {
+            first_parts.insert(file, sources.len());
+            let ranges = split_aligned(0..model.file_size(file), part_bytes);
+            sources.extend(ranges.into_iter().map(|range| (file, range)));
+        }
+
+        let keys = Vec::from_iter(
+            sources
+                .iter()
+                .map(|(file, range)| format!("copy {range:?} {}", model.cache_key(*file))),
+        );
         let copy_part = |part: usize, output: &mut dyn Write| {
-            copy_range(model, file, ranges[part].clone(), output).map_err(|source| {
+            let (file, range) = sources[part].clone();
+            copy_range(model, file, range, output).map_err(|source| {
                 let path = model.file_path(file);
                 DataError::Unreadable { channel: BASE_CHANNEL.into(), path, source }
             })
         };
 
         let parts = model.prepare("backing up", &keys, &copy_part)?;
-        Ok(Self { file, part_bytes, parts, has_source_failed: Arc::default() })
+        let first_parts = Arc::new(first_parts);
+        Ok(Self { first_parts, part_bytes, parts, has_source_failed: Arc::default() })
     }
 
     /// Returns whether to skip a file's source, where each read can take minutes to fail.
     pub(super) fn replaces(&self, file: usize) -> bool {
-        file == self.file && self.has_source_failed.load(Ordering::Relaxed)
+        self.first_parts.contains_key(&file) && self.has_source_failed.load(Ordering::Relaxed)
     }
 
     /// Repeats a read that failed at the source. Returns `None` if the backup cannot serve it.
     pub(super) async fn retry_read(self, file: usize, range: Range<u64>) -> Option<Vec<u8>> {
-        if file != self.file {
+        if !self.first_parts.contains_key(&file) {
             return None;
         }
 
         // Waiting on one of the runtime's few blocking threads could starve the read itself.
-        let read = self.start_read(range);
+        let read = self.start_read(file, range);
         let (sender, receiver) = oneshot::channel();
         std::thread::spawn(move || {
             let _ = sender.send(finish_read(&read));
@@ -98,23 +122,32 @@ impl BaseBackup {
         result.ok()
     }
 
-    /// Starts a read, which fails if it spans two parts. Weights are read in aligned windows of at
-    /// most [`REQUEST_BYTES`], which never do.
-    pub(super) fn start_read(&self, range: Range<u64>) -> PendingRead {
+    /// Starts a read of a file that the backup has, which fails if it spans two parts. Weights are
+    /// read in aligned windows of at most [`REQUEST_BYTES`], which never do.
+    pub(super) fn start_read(&self, file: usize, range: Range<u64>) -> PendingRead {
         let part = range.start / self.part_bytes;
         let offset = part * self.part_bytes;
-        self.parts.start_read(part as usize, range.start - offset..range.end - offset)
+        let number = self.first_parts[&file] + part as usize;
+        self.parts.start_read(number, range.start - offset..range.end - offset)
     }
 }
 
-fn needs_backup(spec: &JobSpec) -> bool {
+fn needs_backup(spec: &JobSpec, is_single_file: bool) -> bool {
+    if is_registered(spec) {
+        return false;
+    }
+    if is_lora(spec) {
+        // Otherwise, each host has its own copy.
+        return !is_single_file || spec.output.requests_shards();
+    }
+
     // Without sharding, every survivor holds the whole state.
     let is_sharded = spec.parallel.zero > 0 || spec.parallel.model_parallel_size() > 1;
     // Other jobs replace a lost rank with a new process, which needs the original files anyway.
     let is_elastic = spec.resources.ranks.min() < spec.resources.ranks.max();
     let has_spares = spec.recovery.spares > 0;
 
-    is_sharded && (is_elastic || has_spares) && !is_lora(spec) && !is_registered(spec)
+    is_sharded && (is_elastic || has_spares)
 }
 
 fn copy_range(

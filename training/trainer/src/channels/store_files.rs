@@ -110,7 +110,7 @@ impl StreamedFiles for StoreFiles {
 
     fn start_read(&self, file: usize, range: Range<u64>) -> PendingRead {
         if let Some(backup) = self.backup.as_ref().filter(|backup| backup.replaces(file)) {
-            return backup.start_read(range);
+            return backup.start_read(file, range);
         }
 
         let runtime = match stream_runtime() {

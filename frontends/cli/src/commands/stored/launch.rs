@@ -18,6 +18,7 @@ use super::adopt::{LaunchedRun, adopt_run};
 use super::{data, lookup};
 use crate::args::GlobalArgs;
 use crate::commands::check::requirements;
+use crate::commands::models::kept_base::{has_registered_base, keep_base_model};
 use crate::commands::plan::hosts::find_resources;
 use crate::context::ClusterAccess;
 use crate::error::{CliError, Result};
@@ -81,7 +82,12 @@ impl Launcher<'_> {
 
     /// Submits a new run without resuming any earlier run of the same name.
     pub async fn submit(&self, spec: &WorkloadSpec) -> Result<LaunchedRun> {
-        let record = match self.client.submit(spec).await {
+        let mut spec = spec.clone();
+        if let WorkloadSpec::Job(job) = &mut spec {
+            Box::pin(keep_base_model(self.global, job)).await?;
+        }
+
+        let record = match self.client.submit(&spec).await {
             Err(error @ ClientError::Exists(_)) => {
                 return Err(CliError::from(error)
                     .with_hint("--resume continues an unfinished run with this name"));
@@ -249,6 +255,11 @@ impl Launcher<'_> {
         let (WorkloadSpec::Job(job), WorkloadSpec::Job(old_job)) = (&mut spec, old_spec) else {
             return Ok(spec);
         };
+
+        // A job that began on the folder itself continues on it.
+        if has_registered_base(old_job) {
+            Box::pin(keep_base_model(self.global, job)).await?;
+        }
 
         let chosen_device = job.resources.device;
         let restored = job.restore_unset_settings(old_job);

@@ -98,6 +98,7 @@ pub(super) async fn read_search_file(
     job_file::apply_defaults(global, &mut job, Some(folder)).await?;
     let mut job = job_file::finalize_job(global, job).await?;
     crate::commands::data::check_local_data(&job, Some(MAX_CHECKED_BYTES))?;
+    Box::pin(crate::commands::models::kept_base::keep_base_model(global, &mut job)).await?;
     job.origin.git = store::git_state(folder).await;
     Ok((tune, Some(job)))
 }
