@@ -6,6 +6,7 @@ mod copies;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use api::Step;
 use api::ids::Name;
 use api::job::{Determinism, JobSpec};
 use api::protocol::stored::{ADOPTED_FROM_TAG, StoredRun};
@@ -132,6 +133,12 @@ pub(crate) fn set_spec_name(spec: &mut WorkloadSpec, name: &Name) {
 pub fn keeps_old_checkpoints(spec: &WorkloadSpec) -> bool {
     let policy = checkpoint_policy(spec);
     policy.keep_best.is_some() || policy.keep_every_steps > 0
+}
+
+/// Returns whether a run keeps its checkpoint at `step`, whatever checkpoints follow.
+pub fn keeps_step_permanently(spec: &WorkloadSpec, step: Step) -> bool {
+    let interval = checkpoint_policy(spec).keep_every_steps;
+    interval > 0 && step.0.is_multiple_of(interval)
 }
 
 /// Removes the secrets, and returns their names. Encrypted secrets are removed too, because another

@@ -3,6 +3,7 @@
 
 pub(crate) mod adoption;
 pub(crate) mod adoption_claims;
+mod checkpoint_pages;
 pub(crate) mod descriptions;
 pub(crate) mod heartbeat;
 pub(crate) mod mount;

@@ -21,6 +21,7 @@ use store::{Store, keys};
 use tokio::sync::watch;
 use tracing::warn;
 
+use super::checkpoint_pages::{self, LAST_PAGE_FIELD};
 use super::ownership::is_owned_by_other_cluster;
 use crate::leader::attempts::{StoreRequestError, with_timeout};
 use crate::raft_node::RaftHandle;
@@ -147,7 +148,7 @@ impl RunDescriptionWriter {
         change_count: u64,
     ) -> Result<(), StoreRequestError> {
         match build_description(raft, key)? {
-            Some(run) => self.write_description(store, raft, key, &run).await?,
+            Some(run) => self.write_description(store, raft, key, run).await?,
             None => drop(lock(&self.unfinished_run_hashes).remove(key)),
         }
 
@@ -165,9 +166,14 @@ impl RunDescriptionWriter {
         store: &Store,
         raft: &RaftHandle,
         key: &RecordKey,
-        run: &StoredRun,
+        mut run: StoredRun,
     ) -> Result<(), StoreRequestError> {
-        let json = serde_json::json!(run).to_string();
+        let pages = checkpoint_pages::split_off_run(&mut run);
+        let mut document = serde_json::json!(run);
+        if let Some(last_page) = pages.last() {
+            document[LAST_PAGE_FIELD] = last_page.hash.as_str().into();
+        }
+        let json = document.to_string();
         let hash = blake3::hash(json.as_bytes());
         let stored_hash = lock(&self.unfinished_run_hashes).get(key).copied();
         if stored_hash == Some(hash) {
@@ -185,6 +191,9 @@ impl RunDescriptionWriter {
             return Ok(());
         }
 
+        let pages_folder = checkpoint_pages::folder(&run);
+        with_timeout(WRITE_TIMEOUT, checkpoint_pages::write_missing(store, &pages_folder, &pages))
+            .await?;
         let object_key = keys::run_description(&run.name, &run.id);
         with_timeout(WRITE_TIMEOUT, store.put(&object_key, json.into())).await?;
 
@@ -192,6 +201,7 @@ impl RunDescriptionWriter {
         let is_in_raft = raft.records().get_live(&key.kind, &key.id).is_some();
         if !is_in_raft && build_description(raft, key)?.is_none() {
             with_timeout(WRITE_TIMEOUT, store.delete(&object_key)).await?;
+            with_timeout(WRITE_TIMEOUT, store.delete_prefix(&pages_folder, |_| false)).await?;
         }
 
         let mut unfinished_run_hashes = lock(&self.unfinished_run_hashes);

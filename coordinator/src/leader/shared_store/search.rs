@@ -15,6 +15,7 @@ use futures::future::join_all;
 use serde_json::Value;
 use store::{Store, StoreError, keys, ownership, with_retries};
 
+use super::checkpoint_pages::{self, LAST_PAGE_FIELD};
 use super::descriptions::RUN_KINDS;
 use crate::leader::attempts::{StoreRequestError, with_timeout};
 
@@ -54,10 +55,10 @@ pub(crate) async fn find_stored_runs(
     unrecorded_keys.truncate(MAX_RUNS);
     for batch in unrecorded_keys.chunks(MAX_CONCURRENT_READS) {
         let reads: Vec<_> =
-            batch.iter().map(|key| read_description(store, key, &store_base.uri)).collect();
+            batch.iter().map(|key| read_without_pages(store, key, &store_base.uri)).collect();
         for result in join_all(reads).await {
             match result {
-                Ok(run) => response.runs.push(run),
+                Ok((run, _)) => response.runs.push(run),
                 Err(error) if error.is_not_found() => {}
                 Err(error) if error.is_retryable() => return Err(error.into()),
                 Err(error) => response.read_errors.push(error.to_string()),
@@ -103,13 +104,25 @@ async fn unrecorded_run_keys(
     store::run_off_runtime(select).await
 }
 
-/// Reads a run description. If the store has since been copied to `store_uri`, rewrites the URIs in
-/// the description.
+/// Reads a run description with all of the run's checkpoints.
 pub(crate) async fn read_description(
     store: &Store,
     key: &str,
     store_uri: &str,
 ) -> Result<StoredRun, StoreError> {
+    let (mut run, last_page_hash) = read_without_pages(store, key, store_uri).await?;
+    let folder = checkpoint_pages::folder(&run);
+    checkpoint_pages::read_into(store, &folder, last_page_hash, &mut run.checkpoints).await?;
+    Ok(run)
+}
+
+/// Reads a run description, and the hash of its last page of older checkpoints. If the store has
+/// since been copied to `store_uri`, rewrites the URIs in the description.
+async fn read_without_pages(
+    store: &Store,
+    key: &str,
+    store_uri: &str,
+) -> Result<(StoredRun, Option<String>), StoreError> {
     let corruption_error =
         |error| StoreError::corrupt(key, format!("it is not a valid run description: {error}"));
     let json = with_retries(|| store.get_bounded(key, MAX_DESCRIPTION_BYTES)).await?;
@@ -126,5 +139,7 @@ pub(crate) async fn read_description(
     let previous_uri = document["store_uri"].as_str().unwrap_or_default();
     let rewritten_json = StoreMove::between(previous_uri, store_uri)
         .and_then(|it| it.rewriter().rewrite_document(&json));
-    serde_json::from_slice(rewritten_json.as_deref().unwrap_or(&json)).map_err(corruption_error)
+    let run = serde_json::from_slice(rewritten_json.as_deref().unwrap_or(&json))
+        .map_err(corruption_error)?;
+    Ok((run, document[LAST_PAGE_FIELD].as_str().map(str::to_owned)))
 }
