@@ -36,7 +36,7 @@ mkdir home-lower home-upper home-work home local
 mount -t overlay overlay -o lowerdir=home-lower,upperdir=home-upper,workdir=home-work,userxattr home
 mount --bind local /var/tmp
 export TEST_DIR=$PWD HOME=$PWD/home LD_PRELOAD=$PWD/nfs_locks.so
-unset TMPDIR XDG_CACHE_HOME COHORT_DIR COHORT_CONFIG COHORT_OVERLAY_DIR
+unset TMPDIR XDG_CACHE_HOME XDG_STATE_HOME COHORT_DIR COHORT_CONFIG COHORT_OVERLAY_DIR
 mkdir home/project
 cd home/project
 cluster() { "$CLUSTER" "$@"; }
@@ -84,6 +84,7 @@ fn a_trials_changes_on_the_local_disk_survive_a_crash() {
 
     // The absolute path is private only with an overlay.
     let script = r#"
+        export XDG_STATE_HOME=$TEST_DIR/state
         echo 'echo loss1; test -e ~/crashed && exit
               echo 42 > ~/project/result; touch ~/written; exec sleep 600' > trial.sh
         tune=(--dir ../cluster tune --local --strategy grid --parallel 1 --param x=1,2
@@ -94,8 +95,11 @@ fn a_trials_changes_on_the_local_disk_survive_a_crash() {
         kill -KILL $!
         wait $! || touch ~/crashed
         test ! -e result
+        # Systems clean /var/tmp, so the changes must be elsewhere.
+        test -z "$(find /var/tmp -name 'cohort-run-*')"
 
         cluster "${tune[@]}" --name second -- sh trial.sh '{x}'
+        test -z "$(find "$XDG_STATE_HOME" -name 'cohort-run-*')"
         echo "merged: $(cat result)""#;
     let output = run_in_network_home(&new_scratch_dir(), script);
 

@@ -19,8 +19,6 @@ use crate::exec::container::deletion::force_remove_dir;
 
 /// Names the folder under which the changes are kept, instead of the worker's own.
 const OVERLAY_DIR_VARIABLE: &str = "COHORT_OVERLAY_DIR";
-/// The standard folder for temporary files that survive a reboot.
-const PERSISTENT_TEMP_DIR: &str = "/var/tmp";
 const SCRATCH_PREFIX: &str = "cohort-overlays-";
 
 /// A worker's folder on a local disk, for changes that last only as long as their process. It is
@@ -48,7 +46,7 @@ impl OverlayScratch {
 
         // Slurm and similar systems point TMPDIR at the node's scratch disk.
         let job_temp_dir = std::env::var_os("TMPDIR").map(PathBuf::from);
-        let default_dirs = [PERSISTENT_TEMP_DIR, "/tmp"].map(PathBuf::from);
+        let default_dirs = ["/var/tmp", "/tmp"].map(PathBuf::from);
         let mut parents = job_temp_dir.into_iter().chain(default_dirs);
         let scratch = parents.find_map(|parent| Self::create_in(&parent).ok());
         if let Some(scratch) = &scratch {
@@ -88,16 +86,15 @@ impl Drop for OverlayScratch {
     }
 }
 
-/// Returns a local folder for changes that must survive a reboot, unless they can or must stay in
-/// `default_dir`.
+/// Returns a local folder for changes that must last until they are merged, unless they can or must
+/// stay in `default_dir`. `/var/tmp` will not do, because systems clean it.
 pub(crate) fn find_persistent_dir(default_dir: &Path) -> Option<PathBuf> {
     let is_suitable = |folder: &PathBuf| {
         statfs(folder).is_ok_and(|disk| disk.filesystem_type() != TMPFS_MAGIC)
             && supports_overlays(folder).unwrap_or(false)
     };
-    let fallback = || {
-        is_unsupported(default_dir).then(|| PathBuf::from(PERSISTENT_TEMP_DIR)).filter(is_suitable)
-    };
+    let fallback =
+        || is_unsupported(default_dir).then(create_state_dir).flatten().filter(is_suitable);
     configured_dir().filter(is_suitable).or_else(fallback)?.canonicalize().ok()
 }
 
@@ -139,6 +136,17 @@ pub(crate) fn open_own_folder(path: &Path) -> io::Result<LockFile> {
         return Err(io::Error::other(format!("`{}` belongs to another user", path.display())));
     }
     Ok(LockFile::for_local_folder(folder))
+}
+
+/// Returns Cohort's folder among the user's application state, which nothing cleans.
+fn create_state_dir() -> Option<PathBuf> {
+    let absolute_path =
+        |name: &str| std::env::var_os(name).map(PathBuf::from).filter(|path| path.is_absolute());
+    let state_home = absolute_path("XDG_STATE_HOME")
+        .or_else(|| absolute_path("HOME").map(|home| home.join(".local/state")))?;
+    let folder = state_home.join("cohort");
+    fs::create_dir_all(&folder).ok()?;
+    Some(folder)
 }
 
 fn configured_dir() -> Option<PathBuf> {

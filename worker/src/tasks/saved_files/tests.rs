@@ -151,6 +151,25 @@ async fn file_written_after_sigterm_is_saved() {
 }
 
 #[tokio::test]
+async fn checkpoint_with_the_inode_of_an_unrelated_open_file_is_saved() {
+    let cluster = TestCluster::new();
+    let mut first = cluster.restore(1).await;
+    let unrelated_path = cluster.folder.path().join("unrelated");
+    let unrelated_file = fs::File::create(&unrelated_path).expect("created");
+    // A save looks for open files only if something has changed.
+    first.write_file("step-1", "1");
+    first.save(None, None).await.expect("saved");
+    drop(unrelated_file);
+
+    // Renaming keeps the inode, as if a new file had reused it.
+    fs::rename(&unrelated_path, first.path("step-2")).expect("renamed");
+    first.write_file("step-2", "2");
+    first.save_after_exit(ProcessExits { has_failed: true, ..ProcessExits::default() }).await;
+
+    assert_eq!(cluster.restore(2).await.read_file("step-2"), Some("2".into()));
+}
+
+#[tokio::test]
 async fn a_file_that_is_emptied_while_it_is_saved_can_be_restored() {
     let cluster = TestCluster::new();
     let mut first = cluster.restore(1).await;
