@@ -7,12 +7,15 @@ import gzip
 import io
 import json
 import random
+import struct
 import tarfile
+import zlib
+from pathlib import Path
 
 import pytest
 
 from cohort.torch.errors import UsageError
-from cohort.torch.file_formats import split_file
+from cohort.torch.file_formats import _inspect_pack, _read_token_bytes, split_file
 
 
 def read_shard(path, content):
@@ -89,3 +92,18 @@ def test_samples_are_not_dropped_silently(tmp_path, name):
     content, message = BAD_SHARDS[name]
     with pytest.raises(UsageError, match=message):
         read_shard(tmp_path / name, content)
+
+
+def test_a_damaged_block_of_a_pack_fails_only_its_own_reads(tmp_path: Path) -> None:
+    tokens = random.Random(0).randbytes(5000)
+    checksums = struct.pack("<2I", zlib.crc32(tokens[:4096]), zlib.crc32(tokens[4096:]))
+    header = b"\x89CHPACK\n" + struct.pack("<4IQ64x", 2, 256, 1, len(checksums), len(tokens))
+    path = tmp_path / "a.pack"
+    path.write_bytes(header + checksums + tokens)
+    _, start, _, checksums_offset = _inspect_pack(path)
+    assert _read_token_bytes(path, start, checksums_offset, 4100, 800) == tokens[4100:4900]
+
+    path.write_bytes(header + checksums + tokens[:-1] + bytes([tokens[-1] ^ 1]))
+    assert _read_token_bytes(path, start, checksums_offset, 7, 4089) == tokens[7:4096]
+    with pytest.raises(UsageError, match="is damaged"):
+        _read_token_bytes(path, start, checksums_offset, 4000, 100)

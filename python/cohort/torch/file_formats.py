@@ -20,9 +20,13 @@ Segment = Callable[[], Iterable[Any]]
 TOKEN_SEGMENT_BYTES = 8 << 20
 PARQUET_BATCH_ROWS = 256
 GZIP_MAGIC = b"\x1f\x8b"
-# The magic number with the version, the bytes per token, the tokenizer's length and the number of tokens.
+# The magic number with the version, the bytes per token, the gap before the tokens and their number.
 PACK_HEADER = struct.Struct("<12s4xIIQ64x")
 PACK_MAGIC = b"\x89CHPACK\n\x01\0\0\0"
+CHECKED_PACK_MAGIC = b"\x89CHPACK\n\x02\0\0\0"
+# In that version, the gap ends with a CRC-32 for each block of the tokens.
+PACK_BLOCK_BYTES = 4096
+PACK_CHECKSUM = struct.Struct("<I")
 PACK_DTYPES = {1: "uint8", 2: "uint16", 4: "int32"}
 # The magic number with the version, the type of a token and the number of sequences.
 MEGATRON_HEADER = struct.Struct("<17sBQ8x")
@@ -156,7 +160,7 @@ def _split_tokens(path: Path, tokens: int | None) -> list[Segment]:
 
     inspect = _inspect_pack if path.suffix.lower() == ".pack" else _inspect_bin
     try:
-        dtype, start, end = inspect(path)
+        dtype, start, end, checksums_offset = inspect(path)
     except (FileNotFoundError, KeyError, ValueError, struct.error):
         raise_usage_error(
             f"{path} is neither a pack nor Megatron's data with a valid .idx file; create it again, or pass read="
@@ -167,26 +171,33 @@ def _split_tokens(path: Path, tokens: int | None) -> list[Segment]:
     sample_bytes = tokens * DTYPE_BYTES[dtype]
     end -= (end - start) % sample_bytes
     segment_bytes = max(1, TOKEN_SEGMENT_BYTES // sample_bytes) * sample_bytes
+    read = functools.partial(_read_token_bytes, path, start, checksums_offset)
     return [
         functools.partial(
-            _read_tokens, path, offset, min(segment_bytes, end - offset), dtype, tokens
+            _read_tokens, read, offset - start, min(segment_bytes, end - offset), dtype, tokens
         )
         for offset in range(start, end, segment_bytes)
     ]
 
 
-def _inspect_pack(path: Path) -> tuple[str, int, int]:
-    """Returns the type of the tokens, and the offsets at which they start and end."""
+def _inspect_pack(path: Path) -> tuple[str, int, int, int | None]:
+    """Returns the type of the tokens, and the offsets of their start, their end and their checksums, if any."""
     with path.open("rb") as file:
-        magic, width, tokenizer_bytes, count = PACK_HEADER.unpack(file.read(PACK_HEADER.size))
-    if magic != PACK_MAGIC:
+        magic, width, gap, count = PACK_HEADER.unpack(file.read(PACK_HEADER.size))
+    if magic not in (PACK_MAGIC, CHECKED_PACK_MAGIC):
         raise ValueError("not a pack")
 
-    start = PACK_HEADER.size + tokenizer_bytes
-    return PACK_DTYPES[width], start, start + count * width
+    start = PACK_HEADER.size + gap
+    checksums_offset = None
+    if magic == CHECKED_PACK_MAGIC:
+        block_count = (count * width + PACK_BLOCK_BYTES - 1) // PACK_BLOCK_BYTES
+        checksums_offset = start - block_count * PACK_CHECKSUM.size
+        if checksums_offset < PACK_HEADER.size:
+            raise ValueError("no room for the checksums")
+    return PACK_DTYPES[width], start, start + count * width, checksums_offset
 
 
-def _inspect_bin(path: Path) -> tuple[str, int, int]:
+def _inspect_bin(path: Path) -> tuple[str, int, int, None]:
     index_path = path.with_suffix(".IDX" if path.suffix.isupper() else ".idx")
     with index_path.open("rb") as index:
         magic, type_code, count = MEGATRON_HEADER.unpack(index.read(MEGATRON_HEADER.size))
@@ -200,16 +211,33 @@ def _inspect_bin(path: Path) -> tuple[str, int, int]:
         (last_offset,) = struct.unpack("<q", index.read(8))
 
     dtype = MEGATRON_DTYPES[type_code]
-    return dtype, 0, last_offset + last_length * DTYPE_BYTES[dtype]
+    return dtype, 0, last_offset + last_length * DTYPE_BYTES[dtype], None
 
 
-def _read_tokens(path: Path, offset: int, size: int, dtype: str, tokens: int) -> Iterator[Any]:
+def _read_token_bytes(
+    path: Path, start: int, checksums_offset: int | None, offset: int, size: int
+) -> bytearray:
+    """Reads and verifies `size` bytes at `offset` within the tokens, which begin at `start` in the file."""
+    first_block, skipped = divmod(offset, PACK_BLOCK_BYTES)
+    with path.open("rb") as file:
+        file.seek(start + offset - skipped)
+        blocks = memoryview(file.read(skipped + size + -(skipped + size) % PACK_BLOCK_BYTES))
+        if checksums_offset is not None:
+            file.seek(checksums_offset + first_block * PACK_CHECKSUM.size)
+            for position in range(0, len(blocks), PACK_BLOCK_BYTES):
+                checksum = zlib.crc32(blocks[position : position + PACK_BLOCK_BYTES])
+                if file.read(PACK_CHECKSUM.size) != PACK_CHECKSUM.pack(checksum):
+                    raise_usage_error(
+                        f"{path} is damaged: a checksum is wrong; copy or pack it again"
+                    )
+    return bytearray(blocks[skipped : skipped + size])
+
+
+def _read_tokens(
+    read: Callable[[int, int], bytearray], offset: int, size: int, dtype: str, tokens: int
+) -> Iterator[Any]:
     # Imported late, so that the parsers can be fuzzed without PyTorch.
     import torch
 
-    with path.open("rb") as file:
-        file.seek(offset)
-        data = bytearray(file.read(size))
-
-    samples = torch.frombuffer(data, dtype=getattr(torch, dtype)).view(-1, tokens)
+    samples = torch.frombuffer(read(offset, size), dtype=getattr(torch, dtype)).view(-1, tokens)
     return (samples[index].long() for index in range(len(samples)))

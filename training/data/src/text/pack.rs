@@ -2,20 +2,27 @@
 //!
 //! ```text
 //! magic       8 bytes  89 "CHPACK" 0a
-//! version     u32      1
+//! version     u32      2
 //! vocabulary  u32      every token is smaller
 //! width       u32      bytes per token: 1, 2 or 4
-//! tokenizer   u32      length of tokenizer.json; 0: tokens are bytes
+//! gap         u32      length of tokenizer.json and the checksums
 //! tokens      u64      how many
 //! digest      32 bytes BLAKE3 of the bytes of the tokens
 //! seal        32 bytes BLAKE3 of everything before it, then of the tokenizer
-//! tokenizer.json, then the tokens
+//! tokenizer.json       empty if the tokens are bytes
+//! checksums   u32 each CRC-32 of every 4096 bytes of the tokens; none in version 1
+//! the tokens
 //! ```
+//! The checksums let a stream verify the parts that it reads.
+//!
 //! Numbers are little-endian. The file contains no path, name or timestamp, so the same documents
 //! produce the same bytes on any machine. The `packer` module writes packs, and `tokens` reads them
 //! as datasets.
 
+use std::fs::File;
 use std::io::{self, Read, Write};
+use std::os::unix::fs::FileExt;
+use std::path::Path;
 
 use crate::error::DataError;
 use crate::files::limits::{MAX_PACK_BYTES, MAX_VOCABULARY_SIZE};
@@ -25,9 +32,16 @@ use crate::tokenizer::MAX_TOKENIZER_BYTES;
 /// The file signature. Its first byte cannot start UTF-8 text, and its final newline reveals
 /// line-ending conversion.
 pub(crate) const MAGIC: [u8; 8] = *b"\x89CHPACK\n";
-const VERSION: u32 = 1;
+const VERSION: u32 = 2;
+const VERSION_WITHOUT_CHECKSUMS: u32 = 1;
 /// Bytes before the tokenizer.
 pub(crate) const HEADER_BYTES: usize = 96;
+/// How many bytes of tokens one checksum covers.
+pub(crate) const BLOCK_BYTES: u64 = 4096;
+/// The size of a block's checksum.
+const CHECKSUM_BYTES: u64 = 4;
+/// How many bytes of tokens are moved at once to make room for the checksums.
+const MOVE_BYTES: u64 = 256 * BLOCK_BYTES;
 
 /// Vocabulary size of byte-level tokens.
 pub(crate) const BYTE_VOCABULARY: u32 = 256;
@@ -82,11 +96,41 @@ pub(crate) struct PackHeader {
 }
 
 impl PackHeader {
-    /// Serializes the header, followed by the tokenizer.
+    /// Serializes the header of a pack without checksums, followed by the tokenizer.
     pub(crate) fn encode(&self) -> Vec<u8> {
+        self.encode_as(VERSION_WITHOUT_CHECKSUMS, self.tokenizer.len() as u32)
+    }
+
+    /// Writes this header and the checksums to a file that holds a placeholder from
+    /// [`Self::encode`] and the tokens. The tokens move, because the size of the checksums is known
+    /// only now.
+    pub(crate) fn complete_file(&self, path: &Path) -> io::Result<()> {
+        let data_bytes = self.token_count * self.width as u64;
+        let table_offset = (HEADER_BYTES + self.tokenizer.len()) as u64;
+        let table_bytes = checksum_table_bytes(data_bytes);
+        let gap = u32::try_from(self.tokenizer.len() as u64 + table_bytes)
+            .map_err(|_| io::Error::other("too many tokens for one pack: create several"))?;
+
+        let file = File::options().read(true).write(true).open(path)?;
+        let mut table_parts = Vec::new();
+        let mut buffer = Vec::new();
+        for part in (0..data_bytes.div_ceil(MOVE_BYTES)).rev() {
+            let start = part * MOVE_BYTES;
+            buffer.resize(MOVE_BYTES.min(data_bytes - start) as usize, 0);
+            file.read_exact_at(&mut buffer, table_offset + start)?;
+            file.write_all_at(&buffer, table_offset + table_bytes + start)?;
+            table_parts.push(block_checksums(&buffer));
+        }
+
+        table_parts.reverse();
+        file.write_all_at(&table_parts.concat(), table_offset)?;
+        file.write_all_at(&self.encode_as(VERSION, gap), 0)
+    }
+
+    fn encode_as(&self, version: u32, gap: u32) -> Vec<u8> {
         let mut out = Vec::with_capacity(HEADER_BYTES + self.tokenizer.len());
         out.extend_from_slice(&MAGIC);
-        for number in [VERSION, self.vocabulary, self.width as u32, self.tokenizer.len() as u32] {
+        for number in [version, self.vocabulary, self.width as u32, gap] {
             out.extend_from_slice(&number.to_le_bytes());
         }
         out.extend_from_slice(&self.token_count.to_le_bytes());
@@ -98,13 +142,24 @@ impl PackHeader {
         out
     }
 
-    /// Returns the tokenizer length that an unverified header declares, or 0 if it is truncated.
-    pub(crate) fn declared_tokenizer_bytes(header: &[u8]) -> u64 {
-        let field = header.get(20..).and_then(|rest| rest.first_chunk());
-        field.map_or(0, |bytes| u32::from_le_bytes(*bytes).into())
+    /// Returns the offset of the first token that an unverified header declares.
+    pub(crate) fn declared_data_offset(header: &[u8]) -> u64 {
+        HEADER_BYTES as u64 + header_field(header, 20)
     }
 
-    /// Reads the header and tokenizer, leaving `reader` at the first token.
+    /// Returns the tokenizer length that an unverified header declares.
+    pub(crate) fn declared_tokenizer_bytes(header: &[u8]) -> u64 {
+        let gap = header_field(header, 20);
+        if header_field(header, 8) != u64::from(VERSION) {
+            return gap;
+        }
+        let token_count = header_field(header, 24) | header_field(header, 28) << 32;
+        let data_bytes = token_count.saturating_mul(header_field(header, 16));
+        gap.saturating_sub(checksum_table_bytes(data_bytes))
+    }
+
+    /// Reads the header and tokenizer, leaving `reader` at the first token, or at its end if that
+    /// comes first.
     pub(crate) fn read(source: &DataSource<'_>, reader: &mut impl Read) -> Result<Self, DataError> {
         let reject = |message: String| Err(source.malformed(message));
         let mut read_bytes = |length: u64| {
@@ -130,8 +185,9 @@ impl PackHeader {
                 header[offset + 3],
             ])
         };
-        let [version, vocabulary, token_bytes, tokenizer_bytes] = [8, 12, 16, 20].map(read_u32);
-        if version != VERSION {
+        let [version, vocabulary, token_bytes, gap] = [8, 12, 16, 20].map(read_u32);
+        let tokenizer_bytes = Self::declared_tokenizer_bytes(&header);
+        if !(VERSION_WITHOUT_CHECKSUMS..=VERSION).contains(&version) {
             return reject(format!(
                 "pack format {version}, expected {VERSION}: pack the text again"
             ));
@@ -147,7 +203,7 @@ impl PackHeader {
                 width.bytes()
             ));
         }
-        if u64::from(tokenizer_bytes) > MAX_TOKENIZER_BYTES {
+        if tokenizer_bytes > MAX_TOKENIZER_BYTES {
             return reject(format!(
                 "a tokenizer of {tokenizer_bytes} bytes, expected at most {MAX_TOKENIZER_BYTES}"
             ));
@@ -161,7 +217,7 @@ impl PackHeader {
             ));
         }
 
-        let tokenizer = read_bytes(tokenizer_bytes.into())?;
+        let tokenizer = read_bytes(tokenizer_bytes)?;
         let (checksummed_bytes, stored_checksum) = header.split_at(HEADER_BYTES - 32);
         if stored_checksum != header_checksum(checksummed_bytes, &tokenizer).as_bytes() {
             return reject(
@@ -169,9 +225,34 @@ impl PackHeader {
             );
         }
 
+        // A reader of all tokens verifies their digest instead.
+        let mut checksums = reader.by_ref().take(u64::from(gap) - tokenizer_bytes);
+        io::copy(&mut checksums, &mut io::sink()).map_err(|e| source.unreadable(e))?;
+
         let digest = blake3::Hash::from_slice(&checksummed_bytes[32..]).expect("32 bytes");
         Ok(Self { vocabulary, width, token_count, digest, tokenizer })
     }
+}
+
+/// Returns the 32-bit number at `offset`, or 0 if the header is truncated.
+fn header_field(header: &[u8], offset: usize) -> u64 {
+    let field = header.get(offset..).and_then(|rest| rest.first_chunk());
+    field.map_or(0, |bytes| u32::from_le_bytes(*bytes).into())
+}
+
+/// Returns the size of the checksums for this many bytes of tokens.
+pub(crate) fn checksum_table_bytes(data_bytes: u64) -> u64 {
+    data_bytes.div_ceil(BLOCK_BYTES) * CHECKSUM_BYTES
+}
+
+/// Returns the encoded checksums of tokens that begin at the start of a block.
+pub(crate) fn block_checksums(data: &[u8]) -> Vec<u8> {
+    let checksum = |block: &[u8]| {
+        let mut crc = flate2::Crc::new();
+        crc.update(block);
+        crc.sum().to_le_bytes()
+    };
+    data.chunks(BLOCK_BYTES as usize).flat_map(checksum).collect()
 }
 
 fn header_checksum(header: &[u8], tokenizer: &[u8]) -> blake3::Hash {
@@ -242,8 +323,6 @@ impl<W: Write> TokenWriter<W> {
 
 #[cfg(test)]
 mod tests {
-    use std::path::Path;
-
     use super::*;
 
     fn parse_header(mut bytes: &[u8]) -> Option<PackHeader> {

@@ -86,7 +86,7 @@ pub fn holds_token_shards(
     }
 
     let head = files.read(0, 0..HEAD_BYTES)?;
-    let data_offset = HEAD_BYTES + PackHeader::declared_tokenizer_bytes(&head);
+    let data_offset = PackHeader::declared_data_offset(&head);
     Ok(head.starts_with(&pack::MAGIC) && files.size(0) > data_offset + MAX_CHANNEL_BYTES)
 }
 
@@ -138,11 +138,25 @@ impl TokenShards {
 
         let digest = hasher.finalize().to_hex().to_string();
         let has_separators = separator.is_some();
-        Ok(Self { files, shards, token_bytes, separator, has_separators, pack_header, digest })
+        let all =
+            Self { files, shards, token_bytes, separator, has_separators, pack_header, digest };
+        if all.shards.iter().any(|shard| all.checksums_offset(shard).is_none()) {
+            findings.note(
+                "only the headers and sizes of Megatron's files and of packs in format 1 are verified",
+            );
+        }
+        Ok(all)
     }
 
     pub(super) fn token_count(&self) -> u64 {
         self.shards.last().map_or(0, |shard| shard.tokens.end)
+    }
+
+    /// Returns the position of a shard's block checksums in its file, if it has any.
+    pub(super) fn checksums_offset(&self, shard: &TokenShard) -> Option<u64> {
+        // All packs have the same tokenizer.
+        let offset = HEAD_BYTES + self.pack_header.as_ref()?.tokenizer.len() as u64;
+        (offset < shard.data_offset).then_some(offset)
     }
 
     /// Returns the shards from the one that holds the token at `position`. A separator counts
@@ -245,7 +259,7 @@ impl ShardReader {
                 )));
             };
 
-            let data_offset = HEAD_BYTES + header.tokenizer.len() as u64;
+            let data_offset = PackHeader::declared_data_offset(head);
             let token_bytes = header.width.bytes();
             self.check_size(
                 *file,

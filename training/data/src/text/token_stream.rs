@@ -11,7 +11,8 @@ use std::sync::mpsc::RecvTimeoutError;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use super::shards::TokenShards;
+use super::pack::{BLOCK_BYTES, block_checksums, checksum_table_bytes};
+use super::shards::{TokenShard, TokenShards};
 use crate::dataset::{SampleStream, TOKEN_CHUNK_BYTES, samples_per_chunk};
 use crate::error::DataError;
 use crate::files::streamed::PendingRead;
@@ -49,7 +50,21 @@ struct Chunk {
 #[derive(Debug)]
 enum ChunkPart {
     Read { file: usize, read: PendingRead },
+    Blocks(Box<BlockRead>),
     Separator(u32),
+}
+
+/// A read of whole blocks of a pack, and of their checksums.
+#[derive(Debug)]
+struct BlockRead {
+    file: usize,
+    /// The position of the first block in the file.
+    offset: u64,
+    /// The part of the blocks that belongs to the chunk.
+    wanted: Range<usize>,
+    blocks: PendingRead,
+    checksums: PendingRead,
+    received_checksums: Option<Vec<u8>>,
 }
 
 impl TokenStream {
@@ -150,12 +165,10 @@ impl TokenStream {
         for shard in shards.take_while(|shard| shard.tokens.start < tokens.end) {
             let byte_offset = |position: u64| {
                 let position = position.clamp(shard.tokens.start, shard.tokens.end);
-                shard.data_offset + (position - shard.tokens.start) * self.shards.token_bytes as u64
+                (position - shard.tokens.start) * self.shards.token_bytes as u64
             };
             let range = byte_offset(tokens.start)..byte_offset(tokens.end);
-            let read = self.shards.files.stream.start_read(shard.file, range);
-
-            chunk.pending.push_back(ChunkPart::Read { file: shard.file, read });
+            chunk.pending.push_back(self.start_part(shard, range));
             if tokens.contains(&shard.tokens.end) {
                 chunk.pending.extend(self.shards.separator.map(ChunkPart::Separator));
             }
@@ -163,22 +176,81 @@ impl TokenStream {
         chunk
     }
 
+    /// Starts reading a byte range of a shard's tokens.
+    fn start_part(&self, shard: &TokenShard, range: Range<u64>) -> ChunkPart {
+        let file = shard.file;
+        let start_read = |offset: u64, bytes: Range<u64>| {
+            self.shards.files.stream.start_read(file, offset + bytes.start..offset + bytes.end)
+        };
+        let Some(table) = self.shards.checksums_offset(shard).filter(|_| !range.is_empty()) else {
+            return ChunkPart::Read { file, read: start_read(shard.data_offset, range) };
+        };
+
+        let data_bytes = (shard.tokens.end - shard.tokens.start) * self.shards.token_bytes as u64;
+        let start = range.start / BLOCK_BYTES * BLOCK_BYTES;
+        let end = range.end.next_multiple_of(BLOCK_BYTES).min(data_bytes);
+        ChunkPart::Blocks(Box::new(BlockRead {
+            file,
+            offset: shard.data_offset + start,
+            wanted: (range.start - start) as usize..(range.end - start) as usize,
+            blocks: start_read(shard.data_offset, start..end),
+            checksums: start_read(table, checksum_table_bytes(start)..checksum_table_bytes(end)),
+            received_checksums: None,
+        }))
+    }
+
+    /// Returns a read's bytes, or `None` if they take longer than `timeout`.
+    fn receive_read(
+        &self,
+        file: usize,
+        read: &PendingRead,
+        timeout: Duration,
+    ) -> Result<Option<Vec<u8>>, DataError> {
+        let result = match read.recv_timeout(timeout) {
+            Ok(result) => result,
+            Err(RecvTimeoutError::Timeout) => return Ok(None),
+            Err(error) => Err(io::Error::other(error)),
+        };
+        result.map(Some).map_err(|error| self.shards.files.unreadable(file, error))
+    }
+
+    /// Works like [`Self::receive_read`], but verifies the blocks and returns their wanted part.
+    fn receive_blocks(
+        &self,
+        read: &mut BlockRead,
+        timeout: Duration,
+    ) -> Result<Option<Vec<u8>>, DataError> {
+        if read.received_checksums.is_none() {
+            read.received_checksums = self.receive_read(read.file, &read.checksums, timeout)?;
+        }
+        let Some(checksums) = &read.received_checksums else { return Ok(None) };
+        let Some(blocks) = self.receive_read(read.file, &read.blocks, timeout)? else {
+            return Ok(None);
+        };
+
+        if block_checksums(&blocks) != *checksums {
+            let problem = format!(
+                "the tokens between bytes {} and {} are damaged: their checksum is wrong; copy or \
+                 pack them again",
+                read.offset,
+                read.offset + blocks.len() as u64
+            );
+            return Err(self.shards.files.malformed(read.file, problem));
+        }
+        Ok(Some(blocks[read.wanted.clone()].to_vec()))
+    }
+
     /// Collects a chunk's pending parts. Returns `false` if one takes longer than `timeout`.
     fn receive(&self, chunk: &mut Chunk, timeout: Duration) -> Result<bool, DataError> {
-        while let Some(part) = chunk.pending.front() {
+        while let Some(part) = chunk.pending.front_mut() {
             let bytes = match part {
                 ChunkPart::Separator(token) => {
-                    u64::from(*token).to_le_bytes()[..self.shards.token_bytes].to_vec()
+                    Some(u64::from(*token).to_le_bytes()[..self.shards.token_bytes].to_vec())
                 }
-                ChunkPart::Read { file, read } => {
-                    let result = match read.recv_timeout(timeout) {
-                        Ok(result) => result,
-                        Err(RecvTimeoutError::Timeout) => return Ok(false),
-                        Err(error) => Err(io::Error::other(error)),
-                    };
-                    result.map_err(|error| self.shards.files.unreadable(*file, error))?
-                }
+                ChunkPart::Read { file, read } => self.receive_read(*file, read, timeout)?,
+                ChunkPart::Blocks(read) => self.receive_blocks(read, timeout)?,
             };
+            let Some(bytes) = bytes else { return Ok(false) };
 
             chunk.pending.pop_front();
             if chunk.bytes.is_empty() {

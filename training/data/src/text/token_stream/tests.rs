@@ -26,15 +26,25 @@ fn open(files: &Files<'_>, sequence_length: usize) -> Result<TokenDataset, Strin
     open_tokens(&channel, sequence_length, 256).map_err(|error| error.to_string())
 }
 
-fn pack_with_tokenizer(tokens: &[u8], tokenizer: &[u8]) -> Vec<u8> {
-    let header = PackHeader {
+fn pack_header(tokens: &[u8], tokenizer: &[u8]) -> PackHeader {
+    PackHeader {
         vocabulary: 256,
         width: TokenWidth::One,
         token_count: tokens.len() as u64,
         digest: blake3::hash(tokens),
         tokenizer: tokenizer.to_vec(),
-    };
-    [&header.encode(), tokens].concat()
+    }
+}
+
+/// Returns a pack in format 1.
+fn pack_with_tokenizer(tokens: &[u8], tokenizer: &[u8]) -> Vec<u8> {
+    [&pack_header(tokens, tokenizer).encode(), tokens].concat()
+}
+
+fn pack_with_checksums(tokens: &[u8]) -> Vec<u8> {
+    let folder = TestFolder::with_files(&[("a", &pack(tokens))]);
+    pack_header(tokens, b"").complete_file(&folder.path("a")).unwrap();
+    std::fs::read(folder.path("a")).unwrap()
 }
 
 fn pack(tokens: &[u8]) -> Vec<u8> {
@@ -80,6 +90,40 @@ fn a_folder_of_packs_has_the_samples_of_one_pack_with_all_documents() {
                 all_tokens(&loaded_validation.unwrap())
             );
         }
+    }
+}
+
+#[test]
+fn checksums_change_neither_the_samples_nor_the_digest() {
+    for length in [200, 4_096, 4_097, 1_100_000] {
+        let tokens = Vec::from_iter((0..length).map(|it: usize| (it % 251) as u8));
+        let (old, new) = (pack(&tokens), pack_with_checksums(&tokens));
+        let expected = open(&[("a", &old), ("b", &old), ("c", &old)], 100).unwrap();
+        let mixed = open(&[("a", &new), ("b", &old), ("c", &new)], 100).unwrap();
+        assert_eq!(mixed.digest(), expected.digest());
+        assert!(all_tokens(&mixed) == all_tokens(&expected), "{length} tokens");
+
+        let folder = TestFolder::with_files(&[("a", &new)]);
+        let loaded = open_tokens(&Channel::new("train", &folder.path("a")), 100, 256).unwrap();
+        assert_eq!(loaded.digest(), blake3::hash(&tokens).to_hex().as_str());
+    }
+}
+
+#[test]
+fn a_damaged_block_or_checksum_fails_the_samples_that_need_it() {
+    let intact = pack_with_checksums(&[7; 10_001]);
+    // The header has 96 bytes, and the last of the three checksums starts 8 bytes later.
+    for offset in [104, intact.len() - 1] {
+        let mut damaged = intact.clone();
+        damaged[offset] ^= 1;
+
+        let dataset = open(&[("a", &damaged)], 100).unwrap();
+        assert!(dataset.microbatch(&[0], None).is_ok());
+        let error = dataset.microbatch(&[99], None).unwrap_err().to_string();
+        assert!(
+            error.contains("`a`: the tokens between bytes 8300 and 10109 are damaged"),
+            "{error}"
+        );
     }
 }
 
