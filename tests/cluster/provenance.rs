@@ -108,6 +108,37 @@ fn a_rerun_of_a_job_gives_the_same_weights() {
 }
 
 #[test]
+fn a_rerun_of_changed_code_saves_its_changes_as_output() {
+    let project = new_scratch_dir();
+    let dir = project.join(".cohort");
+    let write = |name: &str, text: &str| fs::write(project.join(name), text).expect("written");
+    fs::create_dir(project.join("data")).expect("created");
+    write("data/old.csv", "mine");
+    write("log.csv", "mine");
+    write("train.sh", "if [ -e again ]; then echo rerun | tee log.csv data/old.csv new.csv; fi");
+
+    let mut up_command = build_cli_command(&dir, &["--json", "up", "--port", "0", "--slots", "2"]);
+    let mut cluster_process = RunningProcess::start(&mut up_command);
+    cluster_process.wait_for("up", |event| event["event"] == "up");
+    wait_for_workers(&dir, 1);
+    run_cli_in(&project, &dir, "run --name first -- sh train.sh").expect_code(0);
+
+    write("again", "");
+    write("train.sh", "true");
+    run_cli_in(&project, &dir, "rerun first --name second --follow").expect_code(0);
+    let read = |path: &Path| fs::read_to_string(path).expect("a file");
+    assert_eq!(read(&project.join("log.csv")), "mine");
+    assert_eq!(read(&project.join("data/old.csv")), "mine");
+    assert!(!project.join("new.csv").exists());
+
+    let saved = dir.join("worker-w1/runs/second/saved/output/changed-files");
+    for name in ["log.csv", "data/old.csv", "new.csv"] {
+        assert_eq!(read(&saved.join(name)), "rerun\n");
+    }
+    cluster_process.stop();
+}
+
+#[test]
 fn a_rerun_of_a_command_has_the_same_code_and_packages() {
     let folder = new_scratch_dir();
     let project = folder.join("my project");
@@ -163,8 +194,7 @@ fn a_rerun_of_a_command_has_the_same_code_and_packages() {
     let rerun =
         run_cli_in(&folder, &dir, "rerun first --name again --set depth=3 --follow").expect_code(0);
     assert_eq!(rerun.stdout, "tiny 1.0\nold code --lr 1e-3 --depth 3 with notes");
-    assert_eq!(rerun.stderr.matches("warning").count(), 2, "{}", rerun.stderr);
-    assert!(rerun.stderr.contains("only go to `runs/again/source`"), "{}", rerun.stderr);
+    assert_eq!(rerun.stderr.matches("warning").count(), 1, "{}", rerun.stderr);
     assert!(rerun.stderr.contains("has changed (train.py)"), "{}", rerun.stderr);
 
     let differences = compare_runs(&dir, &["first", "again"]);

@@ -26,6 +26,7 @@ mod opt_ml;
 mod python;
 mod registry;
 mod replica;
+mod rerun;
 pub(crate) mod seccomp;
 pub(crate) mod start;
 mod stored;
@@ -77,6 +78,7 @@ pub use python::{
 };
 pub(crate) use registry::ClusterRegistryAccess;
 use replica::ReplicaLauncher;
+pub(crate) use rerun::RerunFolders;
 pub(crate) use start::StartMode;
 pub(crate) use stored::StoredData;
 

@@ -22,7 +22,7 @@ use coordinator_core::kinds::run::Run;
 use coordinator_core::kinds::schedule::{SCHEDULE_TAG, TIME_TAG};
 use coordinator_core::kinds::trigger::{CHAIN_TAG, EVENT_TAG, TRIGGER_TAG};
 
-pub use self::source::{RestoreReport, linked_output_warning, restore as restore_source};
+pub use self::source::{RestoreReport, restore as restore_source};
 use crate::error::{RequestError, Result};
 use crate::options::name_with_random_suffix;
 

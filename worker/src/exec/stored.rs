@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use nix::unistd::{AccessFlags, access};
 use serde::{Deserialize, Serialize};
 
+use super::rerun::RerunFolders;
 use super::start::copy_over;
 use super::{ExecError, file_error, namespace};
 
@@ -28,6 +29,9 @@ pub(crate) struct StoredData {
     /// Holds the process's private changes.
     #[serde(rename = "changes")]
     pub(crate) changes_dir: PathBuf,
+    /// Set for a rerun in a copy of its code, which shares the user's other files.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) rerun: Option<RerunFolders>,
 }
 
 impl StoredData {
@@ -37,6 +41,10 @@ impl StoredData {
         &self,
         channels: &mut BTreeMap<String, PathBuf>,
     ) -> Result<(), ExecError> {
+        if let Some(rerun) = &self.rerun {
+            rerun.enter().map_err(file_error(&rerun.user_folder))?;
+        }
+
         let stored_channels = channels.iter_mut().filter(|(name, _)| self.channels.contains(*name));
         let mut referenced_dirs = self.referenced_dirs.clone();
         // Each target is (is a channel, path).

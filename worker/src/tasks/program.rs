@@ -54,6 +54,8 @@ pub(crate) struct TaskProgram {
     pub(crate) folder: Option<PathBuf>,
     /// Set if writes to the working directory stay private until the process exits.
     pub(crate) private_workdir: Option<WorkingFolder>,
+    /// Whether writes to the working directory are saved as output, as for a rerun.
+    pub(crate) saves_rerun_changes: bool,
     /// The source files to copy into the working directory first.
     pub(crate) source: Option<SourceId>,
     /// The initial checkpoints, used if none were saved before.

@@ -166,6 +166,8 @@ pub(crate) struct RunFolderLease {
     pub(crate) is_app: bool,
     /// Whether `cluster exec` has already bundled the model's serving requirements.
     pub(crate) is_bundled_by_exec: bool,
+    /// Whether the process is a rerun whose changes to its working folder are saved as output.
+    pub(crate) saves_rerun_changes: bool,
     /// Set when the task is stopped or killed.
     pub(crate) stop_requested: Arc<AtomicBool>,
     /// Waits for the view of the process.

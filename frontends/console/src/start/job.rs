@@ -478,7 +478,7 @@ async fn build_rerun_spec(
                 folder: command.folder.clone().filter(|_| may_read),
                 ..command.clone()
             };
-            let (mut new_command, mut restore_report) = rerun_request
+            let (mut new_command, restore_report) = rerun_request
                 .build_command(
                     &context.client,
                     &permitted_command,
@@ -488,11 +488,6 @@ async fn build_rerun_spec(
                 )
                 .await?;
 
-            restore_report.warnings.extend(
-                restore_report
-                    .has_links
-                    .then(|| rerun::linked_output_warning(new_command.name.as_str())),
-            );
             remove_trial_tags(&mut new_command.tags);
             Ok((
                 CommandSpec { folder: command.folder.clone(), ..new_command }.into(),

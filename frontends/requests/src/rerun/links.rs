@@ -1,8 +1,8 @@
 //! Adds the other files of the user's folder to a rerun's copy of the code.
 //!
-//! Most get a link, but a write to a link changes the user's file. The rerun writes the files that
-//! its original wrote, and all of those have changed since the original was submitted. Such newer
-//! files are therefore copied.
+//! Most get a link, and the worker keeps a write to a link private to the process. The rerun writes
+//! the files that its original wrote, and all of those have changed since the original was
+//! submitted. Such newer files are copied, so that the processes on a host share them.
 
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};

@@ -32,8 +32,6 @@ const MAX_COPIED_FILES: usize = 100_000;
 pub struct RestoreReport {
     /// Warnings to show to the user.
     pub warnings: Vec<String>,
-    /// Whether the rerun runs in a snapshot with symlinks to the user's folder.
-    pub has_links: bool,
 }
 
 /// Points `spec` at the original's code where necessary. `git` holds the original's Git state on
@@ -81,7 +79,7 @@ pub async fn restore(
         };
         let warnings =
             Vec::from_iter(check_uncopied_files(&snapshot, folder, original_id, git).await);
-        return Ok(RestoreReport { warnings, has_links: true });
+        return Ok(RestoreReport { warnings });
     }
 
     // Clear the Git state, because a rerun in the user's folder records that folder's current
@@ -95,7 +93,7 @@ pub async fn restore(
                 let message = format!(
                     "`{original_id}` has no copy of its code, so `{folder_name}` is used as it is now"
                 );
-                Ok(RestoreReport { warnings: vec![message], has_links: false })
+                Ok(RestoreReport { warnings: vec![message] })
             }
             false => Err(missing_error(&format!(
                 "its folder `{folder_name}` is gone, and there is no copy"
@@ -108,7 +106,7 @@ pub async fn restore(
     let changed_files = find_changed_files(&code, &folder, &program).await?;
     let git_warning = check_uncopied_files(&code, &folder, original_id, &mut original_git).await;
     if changed_files.is_empty() {
-        return Ok(RestoreReport { warnings: Vec::from_iter(git_warning), has_links: false });
+        return Ok(RestoreReport { warnings: Vec::from_iter(git_warning) });
     }
 
     for word in &mut spec.argv {
@@ -124,8 +122,7 @@ pub async fn restore(
     *git = original_git;
 
     let names = format_file_list(&changed_files);
-    let has_links = folder.is_dir();
-    let message = match has_links {
+    let message = match folder.is_dir() {
         true => {
             format!(
                 "the code in `{folder_name}` has changed ({names}), so the saved copy from `{original_id}` is used"
@@ -135,17 +132,7 @@ pub async fn restore(
             "there is no folder `{folder_name}`, so the copy of its code runs without its other files"
         ),
     };
-    Ok(RestoreReport { warnings: [message].into_iter().chain(git_warning).collect(), has_links })
-}
-
-/// Explains where output files go when a rerun runs in a snapshot with symlinks.
-pub fn linked_output_warning(id: &str) -> String {
-    format!(
-        "the files that `{id}` writes in its working folder only go to `runs/{id}/source` in the \
-         worker's folder, such as `.cohort/worker-w1`, and are deleted later: copy them from \
-         there, or write to CLUSTER_OUTPUT_DIR; files older than the original run are linked, so a \
-         write to them changes yours"
-    )
+    Ok(RestoreReport { warnings: [message].into_iter().chain(git_warning).collect() })
 }
 
 fn format_file_list(names: &[String]) -> String {

@@ -216,6 +216,7 @@ pub(super) fn build_program(
     let private_workdir = private_workdir
         .map(|workdir| if is_joining { workdir.for_joining_process() } else { workdir });
     let stored_data = command_context.stored_data(&spec, parent.is_some(), outputs.as_deref());
+    let saves_rerun_changes = stored_data.as_ref().is_some_and(|it| it.rerun.is_some());
 
     let mut events = EventFolders {
         claims_dir: (!is_alone_on_host).then(|| folders.events_dir(task).join("claims")),
@@ -391,6 +392,7 @@ pub(super) fn build_program(
         input: serde_json::to_vec(&plan).unwrap_or_default(),
         folder,
         private_workdir,
+        saves_rerun_changes,
         source: spec.source,
         checkpoints: spec.checkpoints,
         layout,

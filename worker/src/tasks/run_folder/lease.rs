@@ -27,7 +27,7 @@ use super::{
     RunFolders, STORED_DATA_DIR, instance_name, run_blocking, unsaved,
 };
 use crate::exec::container::force_remove_dir;
-use crate::exec::{OPT_ML, OptMlSpec, StoredData, bundle_requirements};
+use crate::exec::{OPT_ML, OptMlSpec, RerunFolders, StoredData, bundle_requirements};
 use crate::model_server::load_model_server;
 use crate::tasks::saved_files::{ProcessExits, SavedFiles};
 
@@ -411,6 +411,19 @@ impl RunFolderLease {
         // The leader takes no model from a spare.
         let model_generation =
             model_generation.filter(|_| exit.is_some()).map(|(generation, _)| generation);
+
+        let reruns = if self.saves_rerun_changes { views.as_slice() } else { &[] };
+        for (task, _) in reruns {
+            let changes_dir = folders.overlays_dir(task).join(RerunFolders::CHANGES_DIR);
+            let (source_dir, output) = (folders.source_dir(&task.workload), run.layout.output());
+            let save = move || RerunFolders::save_changes(&changes_dir, &source_dir, &output);
+            let explain = |error: std::io::Error| {
+                Some(format!("the rerun's changed files are not saved: {error}"))
+            };
+            if let Some(note) = run_blocking(save).await.unwrap_or_else(explain) {
+                run.notes.add(note);
+            }
+        }
 
         let save_result = match &mut *files {
             Some(files) => {

@@ -104,6 +104,7 @@ fn shell_program(script: &str) -> TaskProgram {
     TaskProgram {
         app: None,
         private_workdir: None,
+        saves_rerun_changes: false,
         tenancy: None,
         provenance: None,
         note: None,

@@ -14,8 +14,8 @@ use api::spec::command::{
 use api::{Rank, TaskId};
 
 use crate::exec::{
-    BuiltinModule, ClientConfig, ExtraPackages, HostCache, IsolatedNetwork, OptMlSpec, StoredData,
-    StoredModel,
+    BuiltinModule, ClientConfig, ExtraPackages, HostCache, IsolatedNetwork, OptMlSpec,
+    RerunFolders, StoredData, StoredModel,
 };
 use crate::tasks::context::WorkerContext;
 use crate::tasks::program::machine::HostShare;
@@ -145,6 +145,25 @@ impl CommandContext<'_> {
             .collect()
     }
 
+    /// Returns the folders of a rerun that works in a copy of its code. A jailed process cannot
+    /// write to the user's folder, so it gets `None`.
+    fn rerun_folders(&self, spec: &CommandSpec) -> Option<RerunFolders> {
+        if spec.origin.repeats.is_none() || spec.source.is_none() || self.jail().is_some() {
+            return None;
+        }
+
+        let folders = &self.context.folders;
+        let mut passthrough_dirs = self.passthrough_dirs();
+        // The program's own clients find the cluster through its folder.
+        passthrough_dirs.extend(folders.root().ancestors().nth(2).map(Path::to_owned));
+        Some(RerunFolders {
+            user_folder: spec.folder.clone()?,
+            source_dir: folders.source_dir(&self.task.workload),
+            changes_dir: folders.overlays_dir(self.task).join(RerunFolders::CHANGES_DIR),
+            passthrough_dirs,
+        })
+    }
+
     /// Returns the data shared with other runs. `outputs` is where the pipeline stores its step
     /// outputs.
     pub(super) fn stored_data(
@@ -153,9 +172,23 @@ impl CommandContext<'_> {
         has_parent: bool,
         outputs: Option<&str>,
     ) -> Option<StoredData> {
-        // A SageMaker instance already has private data, and built-in modules never modify theirs.
-        if spec.sagemaker || spec.module().is_some() || spec.app || self.replica.is_some() {
+        // Built-in modules never modify their data.
+        if spec.module().is_some() || spec.app || self.replica.is_some() {
             return None;
+        }
+
+        let changes_dir = self.context.folders.overlays_dir(self.task).join(STORED_DATA_DIR);
+        let rerun = self.rerun_folders(spec);
+        // A SageMaker instance already has private data.
+        if spec.sagemaker {
+            let (channels, referenced_dirs) = Default::default();
+            let has_rerun = rerun.is_some();
+            return has_rerun.then_some(StoredData {
+                channels,
+                referenced_dirs,
+                changes_dir,
+                rerun,
+            });
         }
 
         let store = self.context.store.uri.trim_end_matches('/');
@@ -191,7 +224,8 @@ impl CommandContext<'_> {
                 .map(PathBuf::from)
                 .filter(can_overlay)
                 .collect(),
-            changes_dir: self.context.folders.overlays_dir(self.task).join(STORED_DATA_DIR),
+            changes_dir,
+            rerun,
         })
     }
 
