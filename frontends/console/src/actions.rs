@@ -194,6 +194,9 @@ fn confirmation_page(
                 label { "Replicas: a number, or MIN..MAX to autoscale"
                     input name="replicas" placeholder="1 for a new endpoint, otherwise unchanged" value=[form.get("replicas")];
                 }
+                @if failed_check.is_some() {
+                    label { input type="checkbox" name="allow_failed_check" required; " Allow a model that failed its check" }
+                }
             }
             .row {
                 button.primary[action != "delete"].danger[action == "delete"] { (verb) @if failed_check.is_some() { " anyway" } }
@@ -317,6 +320,7 @@ async fn deploy(context: &RequestContext, model: &ListEntry, form: &FormFields) 
     let edit = deploy_edit(model, replicas, None);
 
     let client = context.in_project(&client.caller().project).idempotent_client(form, "deploy");
-    client.apply_request::<Endpoint>(edit.into_request(name.clone())).await?;
+    let request = edit.into_deploy_request(name.clone(), form.get("allow_failed_check").is_some());
+    client.apply_request::<Endpoint>(request).await?;
     Ok(name)
 }

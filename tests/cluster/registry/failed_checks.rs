@@ -33,7 +33,7 @@ fail = "its auc is only {steps.train.metrics.auc}"
 
 [steps.deploy]
 if = "good"
-deploy = { model = "{steps.register.model}", name = "churn" }
+deploy = { model = "{steps.register.model}", name = "churn", allow-failed-check = true }
 "#;
 
 const TRAIN_SCRIPT: &str = r#"sh save.sh one
@@ -80,6 +80,12 @@ fn a_model_that_its_program_marks_is_deployed_only_with_a_flag() {
     assert_warns(folder, "models churn", warning);
     let stderr = run_cli(folder, "deploy churn@best").expect_code(2).stderr;
     assert!(stderr.contains(warning) && stderr.contains("--allow-failed-check"), "{stderr}");
+    fs::create_dir(folder.join("steps")).expect("a folder");
+    let pipeline =
+        "name = \"plain\"\n[steps.deploy]\ndeploy = { model = \"churn:1\", name = \"churn\" }\n";
+    fs::write(folder.join("steps/pipeline.toml"), pipeline).expect("written");
+    let refused = run_cli(folder, "pipeline run steps/pipeline.toml").expect_code(7);
+    assert!(format!("{refused:?}").contains(warning), "{refused:?}");
     assert_warns(folder, "deploy churn@best --allow-failed-check", warning);
     assert_eq!(run_json("get endpoint churn")["status"]["warnings"], json!([warning]));
     assert_warns(

@@ -35,6 +35,7 @@ pub use self::scaling::{
 };
 pub use self::strategy::{RolloutStrategy, StepSize, TrafficShift};
 pub use self::usage::VariantUsage;
+pub use self::warnings::ALLOW_FAILED_CHECK_TAG;
 use super::hooks::{self, KindHooks};
 use super::kind::{Kind, ListRow, ReconcilePlan};
 use super::view::ReconcileView;

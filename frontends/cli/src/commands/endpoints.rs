@@ -107,7 +107,8 @@ pub async fn to_child_record(global: &GlobalArgs, args: &DeployArgs) -> Result<C
 
     let files_uri = crate::context::default_files_uri(global).await;
     Ok(ChildSpec::Record(
-        deploy_edit(args, args.model.clone(), &files_uri).into_request(endpoint_name(args)?),
+        deploy_edit(args, args.model.clone(), &files_uri)
+            .into_deploy_request(endpoint_name(args)?, args.allow_failed_check),
     ))
 }
 
@@ -165,12 +166,7 @@ pub async fn deploy(global: &GlobalArgs, args: &DeployArgs) -> Result<()> {
         let model = models::resolve_ready_version(global, &client, &args.model, true).await?;
         args.many.check_limits_apply(&model.id(), &model.fact)?;
         let failed_check = model.fact.failed_check_warning(model.id());
-        if let Some(message) = failed_check.as_ref().filter(|_| !args.allow_failed_check) {
-            return Err(CliError::usage(output::sanitize(message)).with_hint(
-                "deploy a version that passed, or add --allow-failed-check to deploy this one",
-            ));
-        }
-        print_warnings(failed_check);
+        print_warnings(failed_check.filter(|_| args.allow_failed_check));
         model.id()
     };
     let name = name.unwrap_or_else(|| model.name.clone());
@@ -185,7 +181,8 @@ pub async fn deploy(global: &GlobalArgs, args: &DeployArgs) -> Result<()> {
     let files_uri = crate::context::default_files_uri(global).await;
     let updated_endpoint = client
         .apply_request::<Endpoint>(
-            deploy_edit(args, model.to_string(), &files_uri).into_request(name.clone()),
+            deploy_edit(args, model.to_string(), &files_uri)
+                .into_deploy_request(name.clone(), args.allow_failed_check),
         )
         .await?;
 

@@ -106,7 +106,8 @@ impl TrainingPipeline<'_> {
                 let capture = crate::monitor::capture_setting(CAPTURE_PERCENT, default_bucket_uri);
                 let deploy =
                     crate::endpoint::deploy_edit(PLACEHOLDER_URI.to_owned(), None, Some(capture));
-                let deploy = ChildSpec::Record(deploy.into_request(name.clone()));
+                // The quality step lets a failed model through only if `min_gain` was lowered.
+                let deploy = ChildSpec::Record(deploy.into_deploy_request(name.clone(), true));
                 persistent_step(&deploy, &join_expr(vec![get_expr("Steps.register.model")]))
             }
             TrainingStep::Monitor => {

@@ -44,7 +44,9 @@ impl TrainingPipeline<'_> {
             TrainingStep::Reject => format!("\n{header}fail = \"{NOT_DEPLOYED_MESSAGE}\"\n"),
             TrainingStep::Deploy => format!(
                 "\n{header}[steps.deploy.deploy]\nmodel = \"{{steps.register.model}}\"\nname = \"{name}\"\n\
-                 capture = {CAPTURE_PERCENT}\n"
+                 capture = {CAPTURE_PERCENT}\n\
+                 # The condition lets a failed model through only if you lower `min_gain`.\n\
+                 allow-failed-check = true\n"
             ),
             TrainingStep::Monitor => format!(
                 "\n# Compares the requests with the table. With on-violation = \"{name}\", a drift starts this pipeline again.\n\

@@ -6,7 +6,7 @@ use api::records::Workload;
 use api::spec::WorkloadSpec;
 use client::Optional;
 use coordinator_core::kinds::RecordOf;
-use coordinator_core::kinds::endpoint::Endpoint;
+use coordinator_core::kinds::endpoint::{ALLOW_FAILED_CHECK_TAG, Endpoint};
 use coordinator_core::kinds::pipeline::{
     KIND_PIPELINE_RUN, Pipeline, PipelineRun, PipelineRunSpec, PipelineSpec, PipelineStep,
     StepAction,
@@ -97,7 +97,10 @@ fn build_steps(operation: &str, request: &Value, endpoint: &str) -> Vec<Pipeline
     });
     let config =
         json!({ "EndpointConfigName": request[NAME_FIELD], "ProductionVariants": [variant] });
-    let endpoint_request = json!({ "EndpointName": endpoint, "EndpointConfigName": step_output("config.EndpointConfigName") });
+    let mut endpoint_request = json!({ "EndpointName": endpoint, "EndpointConfigName": step_output("config.EndpointConfigName") });
+    if let Some(value) = values::parse_tags(request).get(ALLOW_FAILED_CHECK_TAG) {
+        endpoint_request["Tags"] = json!([{ "Key": ALLOW_FAILED_CHECK_TAG, "Value": value }]);
+    }
 
     vec![
         step(SEARCH_STEP, operation, None, request.clone()),

@@ -187,7 +187,8 @@ fn build_deploy_request(id: &str, model: &str) -> Result<ApplyRequest, String> {
     let name = name.parse::<Name>().map_err(|error| error.to_string())?;
     let model = model.parse::<ModelId>().map_err(|error| error.to_string())?;
 
-    let mut spec = EndpointSpec::default();
+    // An analysis may be what explains why a model failed its check.
+    let mut spec = EndpointSpec { allow_failed_check: true, ..EndpointSpec::default() };
     spec.deploy(&EndpointStatus::default(), model, None, None);
     Ok(ApplyRequest {
         expected: Precondition::Absent,

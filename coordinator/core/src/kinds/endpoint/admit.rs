@@ -12,7 +12,7 @@ use super::record::{
     DeploymentChange, EndpointEdit, EndpointRecord, Rollout, Variant, VariantSpec, VariantState,
 };
 use super::rollout::{ROLLOUT_ABANDONED, max_variant_replicas};
-use super::{components, scaling, settings, shadow};
+use super::{components, scaling, settings, shadow, warnings};
 use crate::decision::Rejection;
 use crate::kinds::model;
 use crate::kinds::view::ReconcileView;
@@ -37,6 +37,8 @@ pub(super) fn admit(
 
     let mut rollback_index = None;
     let is_rollback = record.spec.edit == Some(EndpointEdit::Rollback);
+    // A rollback returns to a model that was allowed before.
+    let allows_failed_check = std::mem::take(&mut record.spec.allow_failed_check) || is_rollback;
     if let Some(edit) = record.spec.edit.take() {
         match previous {
             Some(previous) => record.spec.clone_from(&previous.spec),
@@ -91,6 +93,9 @@ pub(super) fn admit(
             .variants_needing_approval(deployment.variants.iter(), deployment.shadow.as_ref())
         {
             model::check_approved(view.records(), &find_model(&variant.model)?)?;
+        }
+        if !allows_failed_check {
+            warnings::refuse_failed_models(record, view)?;
         }
 
         // If this request abandons a rollout, that is recorded as a failure below, and starting

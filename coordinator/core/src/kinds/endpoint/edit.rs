@@ -17,7 +17,12 @@ use crate::records::Records;
 impl EndpointEdit {
     /// Builds the request that applies this edit to the named endpoint.
     pub fn into_request(self, endpoint: Name) -> ApplyRequest {
-        let spec = EndpointSpec { edit: Some(self), ..EndpointSpec::default() };
+        self.into_deploy_request(endpoint, false)
+    }
+
+    /// Like [`Self::into_request`], but can allow a model that failed its quality check.
+    pub fn into_deploy_request(self, endpoint: Name, allow_failed_check: bool) -> ApplyRequest {
+        let spec = EndpointSpec { edit: Some(self), allow_failed_check, ..EndpointSpec::default() };
         ApplyRequest::new(KIND_ENDPOINT, endpoint, json!(spec))
     }
 

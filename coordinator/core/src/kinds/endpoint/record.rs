@@ -41,6 +41,9 @@ pub struct EndpointSpec {
     /// An edit to apply to the existing spec. Appears only in requests.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub edit: Option<EndpointEdit>,
+    /// Whether a model that failed its quality check may be deployed. Appears only in requests.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub allow_failed_check: bool,
 }
 
 /// The variants that a user has asked for.
