@@ -116,9 +116,10 @@ def flow():
     ]
     assert KEYS["AWS_SECRET_ACCESS_KEY"] not in cluster.run("--json", "get", "command", run_id)
 
-    # Without `format`, the same folder is read as plain files, but not in silence.
+    # Without `format`, the same folder is refused, because its files hold the deleted row.
     (folder / "plain.toml").write_text("source.uri = 's3://lake/orders'")
-    assert "is a Delta table" in cluster.run("flow", "run", "plain.toml")
+    refused = cluster.try_run("flow", "run", "plain.toml")
+    assert refused.returncode and "is a Delta table" in refused.stdout + refused.stderr, refused
 
 
 def create_group_and_stream(shard_count):

@@ -237,13 +237,13 @@ async fn replay_step(
     online_position: u64,
 ) -> Result<()> {
     if tail.position >= online_position
-        && let JournalStep::Writes { changes, receipts } = step
+        && let JournalStep::Writes { changes, receipts, streams } = step
     {
         let should_offload = changes.len() > MAX_INLINE_RECORDS;
         let (edits, changes) =
             run_on_thread_if(should_offload, move || (online_edits(&changes), changes)).await;
         online.apply(edits, tail.position + 1).await?;
-        step = JournalStep::Writes { changes, receipts };
+        step = JournalStep::Writes { changes, receipts, streams };
     }
     tail.push_step(step);
     Ok(())

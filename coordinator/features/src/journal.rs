@@ -1,7 +1,7 @@
 //! A feature group's journal in the object store: object keys, types and encoding.
 //!
 //! Each object holds a format version, a checksum, and bincode content. Changing a type here
-//! therefore needs a new format version.
+//! therefore needs a new format version, unless it adds an optional last field.
 
 use std::collections::HashSet;
 
@@ -11,6 +11,7 @@ use serde::Deserialize;
 use store::{Store, with_retries};
 
 use crate::error::{FeatureStoreError, Result, run_on_thread_if};
+use crate::streams::StreamProgress;
 
 /// The first bytes of every object. The last byte is the format version.
 const MAGIC: &[u8] = b"CFEA\x01";
@@ -117,6 +118,7 @@ pub(crate) enum JournalStep {
     Writes {
         changes: Vec<RecordChange>,
         receipts: Vec<WriteReceipt>,
+        streams: StreamProgress,
     },
 }
 
@@ -135,6 +137,7 @@ pub(crate) struct JournalCheckpoint {
     pub(crate) fences: Vec<u64>,
     /// The latest timestamp given to an offline row or a cut.
     pub(crate) clock_us: i64,
+    pub(crate) streams: StreamProgress,
 }
 
 pub(crate) fn to_bincode(content: &impl Encode) -> Vec<u8> {

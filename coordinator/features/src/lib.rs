@@ -27,6 +27,7 @@ mod options;
 mod rules;
 mod schema;
 mod session;
+mod streams;
 mod table;
 mod tail;
 #[cfg(test)]

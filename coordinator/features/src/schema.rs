@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use api::records::DesiredState;
 use coordinator_core::kinds::feature_group::{
-    self, Feature, FeatureGroupRecord, FeatureValues, MAX_TTL_SECONDS, RecordDeletion, TargetStore,
-    WriteBatch,
+    self, Feature, FeatureGroupRecord, FeatureValues, MAX_TTL_SECONDS, RecordDeletion,
+    StreamPositions, TargetStore, WriteBatch,
 };
 use serde_json::{Number, Value, json};
 
@@ -19,6 +19,8 @@ const MAX_RECORD_BYTES: usize = 350 << 10;
 const MAX_ID_BYTES: usize = 2 << 10;
 /// From here on, different whole numbers are the same 64-bit float.
 const MAX_FLOAT_ID: f64 = (1_u64 << f64::MANTISSA_DIGITS) as f64;
+/// The limit for a stream's name, and for a position in it.
+const MAX_STREAM_TEXT_BYTES: usize = 256;
 /// The start of a serialized [`WriteBatch`].
 const WRITES_JSON_PREFIX: &[u8] = br#"{"put":["#;
 
@@ -41,6 +43,8 @@ pub(crate) struct ValidatedWrites {
     pub(crate) key: Option<RequestDigest>,
     /// The number that error messages give to the first row. With `None`, they name no row.
     pub(crate) first_row: Option<u64>,
+    /// If set, has one position for each operation, and all of those are puts.
+    pub(crate) stream: Option<StreamPositions>,
 }
 
 #[derive(Debug)]
@@ -247,7 +251,8 @@ impl GroupSchema {
             digest
         });
 
-        let WriteBatch { update, delete, target_store: only_store, ttl_seconds, .. } = writes;
+        let WriteBatch { update, delete, target_store: only_store, ttl_seconds, stream, .. } =
+            writes;
         let update = update.into_iter().map(|mut values| -> Result<_> {
             if ttl_seconds.is_some() {
                 require_value(values.get(&spec.event_time), "event time", &spec.event_time)?;
@@ -277,6 +282,7 @@ impl GroupSchema {
             is_offline: spec.offline.is_some() && only_store != Some(TargetStore::Online),
             key: request_digest,
             first_row,
+            stream,
         })
     }
 
@@ -286,6 +292,20 @@ impl GroupSchema {
                 "feature group `{0}` is stopped and does not accept writes: `cluster features change {0}` starts it again",
                 self.title()
             )));
+        }
+
+        if let Some(StreamPositions { name, positions }) = &writes.stream {
+            let is_valid = positions.len() == writes.put.len()
+                && positions.is_sorted_by(|earlier, later| earlier < later)
+                && positions.iter().chain([name]).all(|it| it.len() <= MAX_STREAM_TEXT_BYTES)
+                && writes.update.is_empty()
+                && writes.delete.is_empty();
+            if !is_valid {
+                return Err(FeatureStoreError::Invalid(format!(
+                    "`stream` is invalid: expected only puts, one increasing position for each, \
+                     and at most {MAX_STREAM_TEXT_BYTES} bytes in the name and in a position"
+                )));
+            }
         }
 
         if let Some(target) = writes.target_store {

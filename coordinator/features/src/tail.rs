@@ -6,6 +6,7 @@ use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 
 use crate::journal::{JournalCheckpoint, JournalStep, RecordChange, RequestDigest, WriteReceipt};
+use crate::streams::StreamProgress;
 
 /// A repeated request is recognised for this long, among the last `MAX_RECEIPTS` requests.
 const RECEIPT_TTL_MS: i64 = 600_000;
@@ -42,6 +43,7 @@ pub(crate) struct JournalTail {
     pub(crate) clock_us: i64,
     /// The closed batches, oldest first.
     pub(crate) batches: VecDeque<Arc<FlushBatch>>,
+    pub(crate) streams: StreamProgress,
     open_batch: FlushBatch,
     fences: Vec<u64>,
     receipts: VecDeque<WriteReceipt>,
@@ -55,6 +57,7 @@ impl JournalTail {
             last_offline_position: 0,
             clock_us: checkpoint.clock_us,
             batches: VecDeque::new(),
+            streams: checkpoint.streams.clone(),
             open_batch: FlushBatch::default(),
             fences: checkpoint.fences.clone(),
             receipts: checkpoint.receipts.iter().copied().collect(),
@@ -75,12 +78,13 @@ impl JournalTail {
                     receipts: self.receipts.iter().copied().collect(),
                     fences: self.fences.clone(),
                     clock_us: self.clock_us,
+                    streams: self.streams.clone(),
                     ..JournalCheckpoint::default()
                 };
                 let open_batch = std::mem::take(&mut self.open_batch);
                 self.batches.push_back(Arc::new(FlushBatch { time_us, checkpoint, ..open_batch }));
             }
-            JournalStep::Writes { changes, receipts } => {
+            JournalStep::Writes { changes, receipts, streams } => {
                 self.open_batch.steps += 1;
                 for change in &changes {
                     self.open_batch.bytes +=
@@ -95,6 +99,7 @@ impl JournalTail {
                 self.open_batch.changes.extend(changes);
                 self.responses.extend(receipts.iter().map(|it| (it.key, it.historic_count)));
                 self.receipts.extend(receipts);
+                self.streams.merge(streams);
             }
         }
     }

@@ -112,6 +112,34 @@ fn offline_rows(folder: &Path) -> Vec<(i64, Option<i64>)> {
 }
 
 #[tokio::test]
+async fn records_that_a_stream_repeats_are_written_once() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let batch = |name: &str, numbers: &[i64]| {
+        let put = Vec::from_iter(numbers.iter().map(|n| json!({ "id": 1, "time": 1_000, "n": n })));
+        let positions = Vec::from_iter(numbers.iter().map(i64::to_string));
+        json!({ "put": put, "stream": { "name": name, "positions": positions } })
+    };
+
+    let leader = TestLeader::new(folder.path(), false, "running");
+    leader.write(batch("a", &[1, 2])).await.expect("written");
+    leader.flush().await;
+    leader.write(batch("b", &[1])).await.expect("written");
+    assert!(leader.write(batch("b", &[3, 2])).await.is_err());
+    drop(leader);
+
+    // The next leader finds one position in the checkpoint, and the other in a later step.
+    let mut leader = TestLeader::new(folder.path(), false, "running");
+    while let Err(FeatureStoreError::SessionLost(_)) = leader.read(0).await {
+        leader = TestLeader::new(folder.path(), false, "running");
+    }
+    for writes in [batch("a", &[2, 3]), batch("a", &[1]), batch("b", &[1, 4])] {
+        leader.write(writes).await.expect("written");
+    }
+    leader.flush().await;
+    assert_eq!(offline_rows(folder.path()), [1, 2, 1, 3, 4].map(|n| (1, Some(n))));
+}
+
+#[tokio::test]
 async fn both_stores_match_a_reference_model_across_random_failovers() {
     let folder = tempfile::tempdir().expect("a folder");
     let mut rng = ChaCha8Rng::seed_from_u64(39);

@@ -21,6 +21,7 @@ use crate::online::MAX_INLINE_RECORDS;
 use crate::rules::StepBuilder;
 use crate::schema::{GroupSchema, ValidatedWrites};
 use crate::session::{GroupSession, READ_LEASE, WriteReplySender, WriterJob, now_ms};
+use crate::streams::StreamProgress;
 
 /// The capacity of the job queue. Further callers block until it has space.
 pub(crate) const JOB_QUEUE_CAPACITY: usize = 1_024;
@@ -210,7 +211,8 @@ fn build_step(
 ) -> (Option<JournalStep>, Vec<(WriteReplySender, Result<u64>)>) {
     let mut new_receipts = HashMap::new();
     let mut responses = Vec::new();
-    for (schema, request, reply) in batch.writes {
+    let mut streams = StreamProgress::default();
+    for (schema, mut request, reply) in batch.writes {
         let key = request.key;
         let earlier_response = |key| {
             new_receipts
@@ -221,6 +223,18 @@ fn build_step(
         if let Some(superseded_count) = key.and_then(earlier_response) {
             responses.push((reply, Ok(superseded_count)));
             continue;
+        }
+
+        if let Some(mut stream) = request.stream.take() {
+            let tail = lock(&session.tail);
+            let written = streams.position(&stream.name).or(tail.streams.position(&stream.name));
+            let repeated_count =
+                stream.positions.partition_point(|it| Some(it.as_str()) <= written);
+            request.operations.drain(..repeated_count);
+            // Such a request has only puts, which cannot fail below.
+            if let Some(last) = stream.positions.pop().filter(|_| !request.operations.is_empty()) {
+                streams.advance(stream.name, last, builder.now_ms);
+            }
         }
 
         let response = builder.add_request(&schema, request);
@@ -242,5 +256,5 @@ fn build_step(
 
     let receipt = |(key, historic_count)| WriteReceipt { key, time_ms: now_ms, historic_count };
     let receipts = new_receipts.into_iter().map(receipt).collect();
-    ((!changes.is_empty()).then_some(JournalStep::Writes { changes, receipts }), responses)
+    ((!changes.is_empty()).then_some(JournalStep::Writes { changes, receipts, streams }), responses)
 }

@@ -1,7 +1,7 @@
 """Feeds a feature group from a Kinesis stream. The argument is the JSON that `cluster features follow` builds.
 
 A shard's position moves only after the group has acknowledged its records. After a crash, some records are therefore
-written again, but none is skipped.
+sent again. The group recognises them by their sequence numbers, and writes each once.
 """
 
 import base64
@@ -10,6 +10,7 @@ import os
 import signal
 import sys
 import time
+import uuid
 from collections.abc import Collection
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict, dataclass, field
@@ -48,6 +49,8 @@ class Checkpoint:
     shards: dict[str, ShardPosition] = field(default_factory=dict)
     written: int = 0
     rejected: int = 0
+    # The group remembers what each consumer has written. After `--restart`, there is a new one.
+    consumer: str = field(default_factory=lambda: uuid.uuid4().hex)
 
     def save(self, file: Path) -> None:
         partial_file = file.with_suffix(".partial")
@@ -130,7 +133,10 @@ class Follower:
         subject = {key: settings[key] for key in ("group", "group_created_ms")}
         subject |= {"stream": stream.arn, "stream_created": int(stream.created)}
         self.file = folder / POSITION_FILE
-        self.checkpoint = load_checkpoint(self.file, Checkpoint(subject, settings["start_seconds"]))
+        initial = Checkpoint(subject, settings["start_seconds"])
+        # The command's own id also covers a crash before the first checkpoint reaches the store.
+        initial.consumer = settings.get("consumer", initial.consumer)
+        self.checkpoint = load_checkpoint(self.file, initial)
 
         self.shards: dict[str, Json] = {}
         self.readers: dict[str, ShardReader] = {}
@@ -146,6 +152,8 @@ class Follower:
         self.is_stopping = True
 
     def run(self) -> None:
+        # A later command must continue as the same consumer, even if the first batch fails.
+        self.checkpoint.save(self.file)
         with ThreadPoolExecutor(MAX_CONCURRENT_READS) as pool:
             while not self.is_stopping:
                 is_listed = time.monotonic() < self.listing_due or self.update_shards()
@@ -237,7 +245,7 @@ class Follower:
     def write(self, shard_id: str, kinesis_records: list[Json]) -> tuple[int, int]:
         """Writes the valid events, and keeps the others. Returns the numbers of both."""
         events = [
-            (f"{shard_id}-{record['SequenceNumber']}-{index}", event)
+            (record["SequenceNumber"], index, event)
             for record in kinesis_records
             for index, event in enumerate(split_events(record["Data"]))
         ]
@@ -249,14 +257,23 @@ class Follower:
 
         parsed_events = []
         records = []
-        for name, event in events:
+        positions = []
+        for number, index, event in events:
+            name = f"{shard_id}-{number}-{index}"
             try:
                 records.append(encode_record(event, self.settings["without"]))
                 parsed_events.append((name, event))
+                # With its length in front, a number sorts correctly as text.
+                positions.append(f"{len(number):03}-{number}-{index:08}")
             except ValueError as error:
                 reject(name, event, str(error))
 
-        self.writer.write(records, lambda index, problem: reject(*parsed_events[index], problem))
+        self.writer.write(
+            records,
+            f"{self.checkpoint.consumer}/{shard_id}",
+            positions,
+            lambda index, problem: reject(*parsed_events[index], problem),
+        )
         return len(events) - len(rejected_names), len(rejected_names)
 
     def report(self) -> None:

@@ -28,19 +28,38 @@ class FeatureWriter:
         self.path = f"/features/{group}/records"
         self.headers = {"Authorization": f"Bearer {key}", "Content-Type": "application/json"}
 
-    def write(self, records: Sequence[bytes], reject: Callable[[int, str], None]) -> None:
-        """Writes JSON objects in order. Calls `reject` with the index and the problem of each invalid one."""
-        for indexes in split_by_size(records):
-            while indexes and (row_error := self.put([records[it] for it in indexes])):
+    def write(
+        self,
+        records: Sequence[bytes],
+        stream: str,
+        positions: Sequence[str],
+        reject: Callable[[int, str], None],
+    ) -> None:
+        """Writes JSON objects in order, except those whose positions in `stream` the group has passed.
+
+        Calls `reject` with the index and the problem of each invalid one.
+        """
+        # Each record comes with two commas and two quotes.
+        sizes = [len(it) + len(at) + 4 for it, at in zip(records, positions, strict=True)]
+        for indexes in split_by_size(sizes):
+            while indexes and (
+                row_error := self.put(
+                    [records[it] for it in indexes], stream, [positions[it] for it in indexes]
+                )
+            ):
                 # The group refuses a request as a whole, so send it again without that record.
                 row, problem = row_error
                 reject(indexes.pop(row - 1), problem)
 
-    def put(self, records: Sequence[bytes]) -> tuple[int, str] | None:
+    def put(
+        self, records: Sequence[bytes], stream: str, positions: Sequence[str]
+    ) -> tuple[int, str] | None:
         """Returns the number and the problem of an invalid record, or None if all were written."""
         # The key lets the cluster recognize a request that it has applied, but not answered.
         key = uuid.uuid4().hex.encode()
-        body = b'{"key":"%s","first_row":1,"put":[%s]}' % (key, b",".join(records))
+        origin = json.dumps({"name": stream, "positions": positions}, separators=(",", ":"))
+        values = (key, origin.encode(), b",".join(records))
+        body = b'{"key":"%s","first_row":1,"stream":%s,"put":[%s]}' % values
 
         for attempt in itertools.count():
             status, message = self.send(body)
@@ -73,15 +92,15 @@ class FeatureWriter:
             return response.status, f"status {response.status}"
 
 
-def split_by_size(records: Sequence[bytes]) -> Iterator[list[int]]:
+def split_by_size(sizes: Sequence[int]) -> Iterator[list[int]]:
     """Yields the indexes of the records for each request."""
     indexes = list[int]()
     byte_count = 0
-    for index, record in enumerate(records):
-        if indexes and byte_count + len(record) > MAX_BATCH_BYTES:
+    for index, size in enumerate(sizes):
+        if indexes and byte_count + size > MAX_BATCH_BYTES:
             yield indexes
             indexes = []
             byte_count = 0
         indexes.append(index)
-        byte_count += len(record) + 1
+        byte_count += size
     yield indexes

@@ -81,6 +81,7 @@ class MockGroup(FeatureWriter):
         self.values = []
         self.failures = []
         self.keys = []
+        self.positions = {}
 
     def send(self, body):
         request = json.loads(body)
@@ -91,7 +92,11 @@ class MockGroup(FeatureWriter):
         for row, record in enumerate(request["put"], 1):
             if set(record) != {"v"}:
                 return HTTPStatus.BAD_REQUEST, f"row {row}: there is no such feature"
-        self.values += [it["v"] for it in request["put"]]
+        name = request["stream"]["name"]
+        for record, position in zip(request["put"], request["stream"]["positions"], strict=True):
+            if position > self.positions.get(name, ""):
+                self.positions[name] = position
+                self.values.append(record["v"])
         return HTTPStatus.OK, ""
 
 
@@ -146,6 +151,18 @@ def test_a_later_run_continues_across_a_split(stream, group, follow):
 
     with pytest.raises(InputError, match="--restart"):
         follow(group_created_ms=2)
+
+
+def test_a_lost_position_repeats_no_record(stream, group, follow, tmp_path):
+    stream.add_shard("only", events(*range(9)))
+    follow(consumer="first")
+
+    (tmp_path / "position.json").unlink()
+    stream.add_shard("only", events(*range(12)))
+    assert follow(consumer="first").written == 12
+    # A command that continues from a position keeps that position's consumer.
+    assert follow(consumer="second").consumer == "first"
+    assert group.values == list(range(12))
 
 
 def test_temporary_faults_lose_and_repeat_nothing(stream, group, follow):

@@ -12,7 +12,8 @@ use serde_json::{Value, json};
 
 pub use self::requests::{
     FeatureStoreRequest, FeatureValues, FlushProgress, IdPage, MAX_READ_IDS, MAX_WRITE_BYTES,
-    OfflineBacklog, OnlineRecord, RecordDeletion, TargetStore, WriteBatch, WriteSummary,
+    OfflineBacklog, OnlineRecord, RecordDeletion, StreamPositions, TargetStore, WriteBatch,
+    WriteSummary,
 };
 pub use super::alarm::name_from_title;
 use super::kind::{Kind, ListRow, ReconcilePlan, RecordOf};

@@ -67,6 +67,19 @@ pub struct WriteBatch {
     pub first_row: Option<u64>,
     /// Whether to validate the values without writing them.
     pub check_only: bool,
+    /// Where the records of `put` are in a stream. Those that were written before are skipped.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub stream: Option<StreamPositions>,
+}
+
+/// The positions of a request's records in an ordered stream, such as a Kinesis shard.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct StreamPositions {
+    /// Identifies the stream and its consumer.
+    pub name: String,
+    /// One position for each record. Compared as text, they must increase along the stream.
+    pub positions: Vec<String>,
 }
 
 /// A request to delete one record.

@@ -106,6 +106,7 @@ impl FollowStreamArgs {
             "group": display_title(group),
             "group_created_ms": group.created_ms,
             "stream": self.stream,
+            "consumer": api::random::random_hex::<16>().or_internal("cannot generate an id")?,
             "start_seconds": self.start.0.map(|time| time.as_millisecond() as f64 / 1e3),
             "once": self.once,
             "without": self.without,
