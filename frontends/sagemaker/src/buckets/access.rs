@@ -226,8 +226,19 @@ impl S3RequestContext {
             ));
         }
 
-        // This comes first, because authorizing `CreateBucket` can create the bucket.
-        self.check_members(access)?;
+        // This comes first, because authorizing `CreateBucket` can create the bucket. A caller who
+        // lacks the role is still told that, instead of what is wrong with the request.
+        if let Err(refusal) = self.check_members(access) {
+            let role_check = if is_for_store {
+                layout::authorize(&authorization, access.operation, &access.key_or_prefix()).await
+            } else if access.operation == "CreateBucket" {
+                authorization.require_write_access().await
+            } else {
+                self.authorize_operation(&authorization, access).await
+            };
+            role_check.map_err(to_s3_error)?;
+            return Err(refusal);
+        }
 
         // `buckets_root_for` creates the shared bucket's folder as a side effect. When a default
         // key prefix is configured, the SageMaker SDK fails on a missing bucket instead of creating
