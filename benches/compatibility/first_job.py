@@ -244,7 +244,7 @@ def check_doctor(network: Network) -> None:
         "admin",
         f"""AWS_ACCESS_KEY_ID=KEY_ID AWS_SECRET_ACCESS_KEY=SECRET_KEY aws s3 mb s3://stray \\
             --endpoint-url http://s3:9000
-        {ADMIN_CLI} roles off; cluster roles on""",
+        {ADMIN_CLI} roles off; cluster roles on --strict=false""",
     )
 
     wait("the workers", lambda: "workers" not in "".join(doctor_findings(network, "admin")))

@@ -40,7 +40,7 @@ SETUP_COMMANDS = [
     "user add ada --administrator",
     "key create --user ada",
     "stop digits --kind endpoint",
-    "roles on",
+    "roles on --strict=false",
 ]
 
 

@@ -157,7 +157,7 @@ class SoakCluster(Cluster):
             self.ask(f"user add {user} --role {PROJECT}=member", user="admin")
             self.keys[user] = self.ask(f"key create soak --user {user}", user="admin")[-1]["key"]
 
-        self.ask("roles on", user="admin")
+        self.ask("roles on --strict=false", user="admin")
         for user in USERS:
             self.run_as_user(["login", *self.grpc], user=user, stdin_text=self.keys[user])
 

@@ -21,7 +21,7 @@ COORDINATORS = 3
 WORKER_MEMORY_MIB = 768
 WORKER_SLOTS = 2
 
-SETTINGS = f"[worker]\nslots = {WORKER_SLOTS}\n"
+SETTINGS = f"[worker]\nslots = {WORKER_SLOTS}\nplaintext_data = true\n"
 # With the default timeouts, emulated coordinators would spend their time on heartbeats and elections.
 COORDINATOR_SETTINGS = """heartbeat_interval = "500ms"
 election_timeout = "4s"

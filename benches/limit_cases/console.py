@@ -167,7 +167,7 @@ def create_key_in_console(cluster: LimitsCluster, seconds: int) -> None:
     cluster.cli("user add", user := cluster.name(), "--role=default=member")
     user_key = cluster.json("key create --expires=365d --user", user)["key"]
     cluster.cli("user add", cluster.name(), "--administrator")
-    cluster.cli("roles on")
+    cluster.cli("roles on --strict=false")
 
     headers = {"content_type": "application/x-www-form-urlencoded", **cluster.browser}
     response = cluster.send("POST", "/sign-in", f"key={user_key}".encode(), **headers).getresponse()

@@ -3,7 +3,7 @@
 roles.
 
 Covers the startup of a command and of a built-in rank, training steps of the language model from `train.py`, its
-gradient all-reduce between two ranks, and endpoint throughput. The endpoint is also compared with plain `roles on`,
+gradient all-reduce between two ranks, and endpoint throughput. The endpoint is also compared with `--strict=false`,
 which checks the same API key but does not sandbox the replica. Requires root and wrk.
 """
 
@@ -111,7 +111,7 @@ CASES: dict[str, tuple[str, str, int, Callable[[TimedCluster], float]]] = {
     "rank": ("start of a built-in rank", "off", 30, TimedCluster.rank),
     "train": ("a step of training", "off", 16, lambda it: it.steps("total", "")),
     "all-reduce": ("its all-reduce", "off", 16, TimedCluster.all_reduce),
-    "endpoint": ("1,000 requests", "on", 60, TimedCluster.requests),
+    "endpoint": ("1,000 requests", "on --strict=false", 60, TimedCluster.requests),
     "key": ("the same", "off", 40, TimedCluster.requests),
 }
 
@@ -137,7 +137,7 @@ def main() -> None:
             (folder / "data" / name).write_text(text)
 
         binary = str(args.cluster.resolve())
-        role_modes = ("off", "on", "on --strict")
+        role_modes = ("off", "on --strict=false", "on --strict")
         cluster_by_mode = {
             it: stack.enter_context(running_cluster(binary, folder, it)) for it in role_modes
         }

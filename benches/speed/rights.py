@@ -35,7 +35,7 @@ def serve_endpoint(binary: str, folder: pathlib.Path, has_roles: bool) -> Iterat
             cluster.run_json("user", "add", "ann", "--role", "default=member")
             # With this rate limit, every request is counted but none is rejected.
             key = cluster.run_json("key", "create", "--user", "ann", "--rate", "1000000")["key"]
-            cluster.run_json("roles", "on")
+            cluster.run_json("roles", "on", "--strict=false")
             wrk_arguments += ["-H", f"Authorization: Bearer {key}"]
         yield wrk_arguments
 

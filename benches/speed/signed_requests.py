@@ -77,7 +77,7 @@ def create_caller(cluster: Cluster, has_roles: bool) -> Caller:
     cluster.run_json("user", "add", "ada", "--administrator")
     cluster.run_json("user", "add", "ann", "--role", "default=member")
     key = cluster.run_json("key", "create", "--user", "ann")["key"]
-    cluster.run_json("roles", "on")
+    cluster.run_json("roles", "on", "--strict=false")
 
     access_key, secret_key = key.split(".")
     return Caller(url, access_key, secret_key, key)

@@ -59,7 +59,7 @@ fn backups_are_incremental_and_retain_files_until_they_expire() {
         "project add vision",
         "user add ada --administrator",
         "user add ann --role default=member",
-        "roles on",
+        "roles on --strict=false",
     ] {
         run_ok(args);
     }

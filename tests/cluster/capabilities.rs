@@ -161,7 +161,9 @@ fn root_worker_gives_projects_user_namespaces_that_they_cannot_create() {
         return;
     }
     let kind = "privileged-user-namespaces";
-    let Some(cluster) = RestrictedCluster::start_with_roles(kind, "roles on") else { return };
+    let Some(cluster) = RestrictedCluster::start_with_roles(kind, "roles on --strict=false") else {
+        return;
+    };
 
     let attempt = cluster.invoke("--project a run --name own -- unshare --user true");
     assert_output_contains(&attempt.expect_code(1), "Operation not permitted");
@@ -178,7 +180,9 @@ fn build_works_while_the_host_holds_the_seccomp_listener() {
         return eprintln!("SKIPPED: builds with roles: needs root and buildah");
     }
     let kind = "privileged-user-namespaces";
-    let Some(cluster) = RestrictedCluster::start_with_roles(kind, "roles on") else { return };
+    let Some(cluster) = RestrictedCluster::start_with_roles(kind, "roles on --strict=false") else {
+        return;
+    };
 
     let context = cluster.work_dir.join("context");
     fs::create_dir(&context).expect("created");
@@ -230,7 +234,8 @@ fn image_gets_its_user_after_a_streamed_channel_was_mounted() {
     let settings = event["settings"].as_str().expect("settings");
 
     let kind = "privileged-user-namespaces";
-    let cluster = RestrictedCluster::start_with_roles_and_settings(kind, "roles on", settings);
+    let cluster =
+        RestrictedCluster::start_with_roles_and_settings(kind, "roles on --strict=false", settings);
     let Some(cluster) = cluster else { return };
     invoke_cli_ok(&cluster.dir, "project set a --bucket generated");
 
@@ -247,7 +252,9 @@ fn image_is_copied_if_only_root_may_mount_overlays() {
         return;
     }
     let kind = "privileged-overlays";
-    let Some(cluster) = RestrictedCluster::start_with_roles(kind, "roles on") else { return };
+    let Some(cluster) = RestrictedCluster::start_with_roles(kind, "roles on --strict=false") else {
+        return;
+    };
 
     let image = cluster.invoke("--project a run --image ./image").expect_code(0);
     assert_eq!(image.stdout, "yes 0 /data uid=7 old=0 kept=1 mine=0 written=1");
@@ -257,7 +264,9 @@ fn image_is_copied_if_only_root_may_mount_overlays() {
 #[test]
 fn links_out_of_a_large_channel_resolve_without_overlays() {
     let kind = "no-user-namespaces";
-    let Some(cluster) = RestrictedCluster::start_with_roles(kind, "roles on") else { return };
+    let Some(cluster) = RestrictedCluster::start_with_roles(kind, "roles on --strict=false") else {
+        return;
+    };
 
     // The folder is too large to copy, and is not the one that `cluster run` uploads.
     let data_dir = cluster.folder.join("data");

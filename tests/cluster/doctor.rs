@@ -89,7 +89,7 @@ fn doctor_checks_every_host_and_detects_a_mismatched_store() {
     for line in [
         "user add ada --administrator",
         "project add vision --bucket of-vision",
-        "roles on",
+        "roles on --strict=false",
         "roles close s3://closed",
         "roles close s3://backups/monday",
     ] {

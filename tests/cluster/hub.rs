@@ -235,7 +235,7 @@ fn with_roles_a_hub_token_is_a_project_secret() {
     let http_url = cluster.wait_for("up", |event| event["event"] == "up")["http"].clone();
 
     let run_cli = |args: &str| invoke_cli_json(&dir, &Vec::from_iter(args.split(' ')));
-    for args in ["project add vision", "user add ada --administrator", "roles on"] {
+    for args in ["project add vision", "user add ada --administrator", "roles on --strict=false"] {
         run_cli(args).expect_code(0);
     }
     run_cli("user add ann --role vision=member").expect_code(0);
@@ -371,7 +371,7 @@ fn the_sdk_finds_serves_and_fine_tunes_catalogue_entries_with_roles() {
     let run_cli = |args: &str| {
         crate::common::invoke_cli(&dir, &Vec::from_iter(args.split(' '))).expect_code(0)
     };
-    for args in ["project add vision", "user add ada --administrator", "roles on"] {
+    for args in ["project add vision", "user add ada --administrator", "roles on --strict=false"] {
         run_cli(args);
     }
     run_cli("user add ann --role vision=member");

@@ -281,7 +281,7 @@ fn with_roles_a_run_survives_a_crash_during_validation_and_a_preemption() {
     let [spot_worker, _other_worker] =
         ["a", "b"].map(|name| roles::start_worker(folder, name, 1, &ports));
     wait_for_workers(&config, 2);
-    for line in ["user add ada --administrator", "roles on"] {
+    for line in ["user add ada --administrator", "roles on --strict=false"] {
         invoke_cli(&config, &Vec::from_iter(line.split(' '))).expect_code(0);
     }
 

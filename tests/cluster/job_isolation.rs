@@ -74,7 +74,7 @@ fn a_job_cannot_read_the_bucket_secrets_and_scratch_folder_of_another_project() 
             &format!("project add {project} --folder {root}/{project} --bucket of-{project}"),
         );
     }
-    invoke_cli_ok(&dir, "roles on");
+    invoke_cli_ok(&dir, "roles on --strict=false");
 
     let script = "cd $CLUSTER_OUTPUT_DIR; echo b > scratch; echo \"it is $$ $PWD $PASSWORD\"; exec sleep 600";
     let args = [

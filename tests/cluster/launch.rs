@@ -279,7 +279,7 @@ fn a_cluster_is_installed_over_ssh() {
     // Worker-only hosts swap the cluster token for their own identity, and a later launch does not
     // restore the token.
     common::invoke_cli(&config, &["user", "add", "ada", "--administrator"]).expect_code(0);
-    common::invoke_cli(&config, &["roles", "on"]).expect_code(0);
+    common::invoke_cli(&config, &["roles", "on", "--strict=false"]).expect_code(0);
     for identities in ["on", ""] {
         launch(&hosts, identities);
         let token = |host: &str| {

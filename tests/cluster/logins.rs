@@ -41,7 +41,7 @@ fn enable_roles(config: &Path) -> String {
         "project add vision",
         "user add --administrator ada",
         "user add ann --role vision=member --administrator false",
-        "roles on",
+        "roles on --strict=false",
     ] {
         invoke_cli_ok(config, line);
     }

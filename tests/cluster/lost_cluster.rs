@@ -443,7 +443,7 @@ fn only_an_administrator_adopts_a_run() {
         login(&dir, &folder.join(user), &key["key"]).expect_code(0);
         folder.join(user)
     });
-    invoke_cli_ok(&dir, "roles on");
+    invoke_cli_ok(&dir, "roles on --strict=false");
 
     assert_eq!(stored_runs(&eve).len(), 0);
     assert_eq!(stored_runs(&ann).len(), 1);

@@ -346,7 +346,7 @@ fn every_command_supports_every_model_kind_with_roles_on_s3() {
         login(&admin.cluster_dir, &user.cluster_dir, &key["key"]).expect_code(0);
     }
 
-    admin.run_ok("roles on");
+    admin.run_ok("roles on --strict=false");
     check_commands_for_all_model_kinds(&ann);
 
     // A viewer can try a model, but must opt in to running another user's code.

@@ -106,7 +106,7 @@ def check_bucket_notices() -> None:
         cluster.ask("user", "add", "ann", "--role=default=member")
         key = re.search(r"key-\w+\.\S+", cluster.ask("key", "create", "--user=ann"))
         assert key
-        cluster.ask("roles", "on")
+        cluster.ask("roles", "on", "--strict=false")
 
         client_config = json.loads((folder / ".cohort/client.json").read_text())
         laptop = bench["OfflineCluster"](binary, folder / "laptop", "")

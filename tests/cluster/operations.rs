@@ -123,7 +123,7 @@ fn a_team_file_creates_users_projects_and_quotas() {
         (&json!(8), &json!(["vision-images"]))
     );
 
-    invoke_cli(dir, &["roles", "on"]).expect_code(0);
+    invoke_cli(dir, &["roles", "on", "--strict=false"]).expect_code(0);
     invoke_cli(dir, &["user", "set", "ann", "--subject", "issuer \"a\"\\b"]).expect_code(0);
     let previous_export = export();
     assert!(apply(&example, &[]).is_empty() && apply(&previous_export, &["--prune"]).is_empty());
@@ -372,7 +372,7 @@ fn prometheus_fires_the_alerts_and_has_data_for_the_dashboard() {
     wait_for_workers(config, 1);
 
     invoke_cli(config, &["team", "apply", "examples/team/team.toml"]).expect_code(0);
-    invoke_cli(config, &["roles", "on"]).expect_code(0);
+    invoke_cli(config, &["roles", "on", "--strict=false"]).expect_code(0);
     let key = invoke_cli(config, &["key", "create", "metrics", "--user", "prometheus"])
         .expect_code(0)
         .stdout;

@@ -166,7 +166,7 @@ fn a_spare_takes_over_and_a_drained_rank_hands_over_with_roles_on() {
     let _cluster_process = cluster_up_with_slots(&environment.cluster_dir, 1, &["--workers", "3"]);
     environment.run_ok("user add ada --administrator");
     environment.run_ok(&format!("project add a --folder {}", environment.code_dir.display()));
-    environment.run_ok("roles on");
+    environment.run_ok("roles on --strict=false");
 
     environment.start_training("--project a run --ranks 2 --spares 1 --env STALE=1", "mine");
     let [victim, survivor] = environment.wait_for_rank_pids("mine", 1);

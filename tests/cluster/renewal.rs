@@ -134,7 +134,7 @@ impl<'a> TestHosts<'a> {
         let admin_config = self.write_config("admin", 1);
         wait_for_leader(&admin_config);
         run_with_exit_code(&admin_config, "user add --administrator ada", 0);
-        run_with_exit_code(&admin_config, "roles on", 0);
+        run_with_exit_code(&admin_config, "roles on --strict=false", 0);
         (admin_config, coordinators)
     }
 

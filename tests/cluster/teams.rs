@@ -84,7 +84,7 @@ fn users_can_access_only_their_projects_through_any_coordinator() {
     let [cluster_dir, ann, bob, eve] =
         ["cluster", "ann", "bob", "eve"].map(|name| folder.join(name));
     let cluster = cluster_up(&cluster_dir, &["--coordinators", "3"]);
-    run_expecting_code(&cluster_dir, "roles on", EXIT_CONFLICT);
+    run_expecting_code(&cluster_dir, "roles on --strict=false", EXIT_CONFLICT);
     for line in [
         "project add vision",
         "project add speech",
@@ -108,7 +108,7 @@ fn users_can_access_only_their_projects_through_any_coordinator() {
     run_expecting_code(&cluster_dir, "--project vision run --name hers -- echo of-vision", 0);
     run_expecting_code(&cluster_dir, "run --name old -- true", 0);
     run_expecting_code(&eve, "logs hers", EXIT_DENIED);
-    run_expecting_code(&cluster_dir, "roles on", 0);
+    run_expecting_code(&cluster_dir, "roles on --strict=false", 0);
     run_expecting_code(&cluster_dir, "user remove ada", EXIT_CONFLICT);
 
     assert!(run_expecting_code(&bob, "logs hers", 0).stdout.contains("of-vision"));

@@ -264,7 +264,7 @@ fn script_starts_cold_and_logs_why_when_forking_is_unsafe() {
 
 #[test]
 fn fork_server_runs_as_the_project_user_when_roles_are_on() {
-    assert_warm_restart_after("roles on");
+    assert_warm_restart_after("roles on --strict=false");
 }
 
 #[test]

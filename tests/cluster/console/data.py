@@ -192,7 +192,7 @@ def check_permissions(browser, other_project_uri):
         "user add ada --administrator",
         "user add ann --role vision=member",
         "user add vic --role vision=viewer",
-        "roles on",
+        "roles on --strict=false",
     ]:
         cluster(line)
 

@@ -221,7 +221,7 @@ def viewer(page):
     cluster("user", "add", "boss", "--administrator")
     cluster("user", "add", "reader", "--role", "default=viewer")
     key = cluster("key", "create", "--user", "reader")[-1]["key"]
-    cluster("roles", "on")
+    cluster("roles", "on", "--strict=false")
 
     page.get_by_role("button", name="Sign out").click()
     fill_form(page, {"key": key})

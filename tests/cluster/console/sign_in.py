@@ -203,7 +203,7 @@ with ExitStack() as stack:
         "project add vision",
         "project add speech",
         "user add ada --administrator",
-        "roles on",
+        "roles on --strict=false",
     ]:
         cluster(line)
 

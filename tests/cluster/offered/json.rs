@@ -207,7 +207,7 @@ impl FieldCollector<'_> {
         self.run("roles open", "s3://backups/monday");
         self.run("roles allow-webhooks", "hooks.example");
         self.run("roles forbid-webhooks", "hooks.example");
-        self.run("roles on", "");
+        self.run("roles on", "--strict=false");
         self.run("certs", "--output cluster/tls --workers w9");
         self.run("revoke", "w9");
         for subcommand in ["roles show", "roles off"] {

@@ -379,7 +379,7 @@ def create_callers():
     KEYS["none"] = KEYS["administrator"][:-64] + "0" * 64
     PLACEHOLDERS["ownkey"] = KEYS["administrator"].split(".")[0]
 
-    run_ok("roles on")
+    run_ok("roles on --strict=false")
     PLACEHOLDERS.update(grpc=CLIENT_CONFIG["coordinators"][0], ca=CLIENT_CONFIG["tls"]["ca"])
     send_ok("cli", "login", "$grpc --ca $ca", "approver")
     PLACEHOLDERS["http"] = run_ok("console")[-1]["url"].split("/")[2]

@@ -358,7 +358,7 @@ fn with_roles_the_cache_reads_only_data_owned_by_the_project() {
         "user add ada --administrator",
         "project add a --bucket of-a",
         "project add b --bucket of-b",
-        "roles on",
+        "roles on --strict=false",
     ] {
         invoke_cli(dir, &Vec::from_iter(line.split(' '))).expect_code(0);
     }

@@ -265,7 +265,7 @@ for setup_command in [
     "user add ann --role vision=member",
     "user add bob --role vision=member --role speech=member",
     "user add eve --role speech=member",
-    "roles on",
+    "roles on --strict=false",
 ]:
     cluster(*setup_command.split())
 

@@ -315,7 +315,7 @@ for line in [
     "user add eve --role speech=member",
     f"--project vision submit {WORK_DIR}/job.toml --follow --set stop.max_steps=1",
     "--project vision deploy small",
-    "roles on",
+    "roles on --strict=false",
 ]:
     cluster(*line.split())
 

@@ -27,7 +27,7 @@ cluster("user", "add", "ada", "--administrator")
 cluster("user", "add", "max", "--role", "risk=member")
 cluster("user", "add", "vic", "--role", "risk=viewer")
 administrator, member, viewer = map(connect, ("ada", "max", "vic"))
-cluster("roles", "on")
+cluster("roles", "on", "--strict=false")
 
 # An invalid name does not reach the server.
 refused("InvalidBucketName", administrator.create_bucket, Bucket="My_Bucket")

@@ -14,7 +14,7 @@ for line in [
     "user add ann --role vision=member",
     "user add bob --role vision=viewer",
     "user add eve --role speech=member",
-    "roles on",
+    "roles on --strict=false",
 ]:
     cluster(*line.split())
 

@@ -74,7 +74,7 @@ fn a_host_that_joins_gets_no_token_and_can_do_nothing_once_it_is_revoked() {
     let folder = &*new_scratch_dir();
     let (admin_config, _, _coordinators) = start_cluster(folder, 3);
     run_expecting(&admin_config, "project add vision", 0);
-    run_expecting(&admin_config, "roles on", 0);
+    run_expecting(&admin_config, "roles on --strict=false", 0);
 
     write_invitation(&admin_config, "open", "invite --uses 5");
     let worker = join(folder, "w1", "open", "w1");
@@ -173,7 +173,7 @@ fn an_invitation_admits_a_limited_number_of_hosts() {
     first_worker.stop();
 
     // Unless roles are strict, an invitation provides the cluster token on request.
-    run_expecting(&admin_config, "roles on", 0);
+    run_expecting(&admin_config, "roles on --strict=false", 0);
     write_invitation(&admin_config, "plain", "invite --share-token");
     let token_worker = join(folder, "w4", "plain", "w4");
     eventually("its settings", || folder.join("w4/cluster.toml").exists().then_some(()));
@@ -215,7 +215,7 @@ fn workers_move_from_the_token_to_an_identity_and_renew_it_while_they_train_and_
         &run_expecting(&admin_config, &format!("{certs_command} w1"), 4),
         "only while roles are on",
     );
-    run_expecting(&admin_config, "roles on", 0);
+    run_expecting(&admin_config, "roles on --strict=false", 0);
 
     // Each host gets its own copy of the private key, certificate and token.
     let install_credentials = |host: &str, files: [&str; 3]| {
@@ -324,7 +324,7 @@ fn a_pool_revokes_only_its_own_vanished_machines() {
     let dir = &folder.join("c");
     let _cluster = crate::common::cluster_up_with_slots(dir, 1, &[]);
     run_expecting(dir, "user add --administrator ada", 0);
-    run_expecting(dir, "roles on", 0);
+    run_expecting(dir, "roles on --strict=false", 0);
 
     let tls_dir = dir.join("tls");
     run_expecting(

@@ -99,7 +99,12 @@ fn apps_get_subdomains_of_the_configured_domain() {
     let port = free_ports(1)[0];
     let http_config =
         format!("[http]\napps_port = {port}\napps_url = \"http://*.apps.test:{port}\"\n");
-    run_browser_test(&http_config, "roles on", ".apps.test", ["lab", "lab--in-speech"]);
+    run_browser_test(
+        &http_config,
+        "roles on --strict=false",
+        ".apps.test",
+        ["lab", "lab--in-speech"],
+    );
 }
 
 #[test]
@@ -108,7 +113,7 @@ fn only_strict_roles_require_a_separate_origin_per_app() {
     let folder = new_scratch_dir();
     let (_cluster, dir) =
         cluster_up_with_config(&folder, "[http]\napps_port = 7099\nhosts = [\"ml.test\"]\n", 1);
-    start_apps(&dir, "roles on", "desk");
+    start_apps(&dir, "roles on --strict=false", "desk");
 
     let get_app_page = |host: &str| {
         let headers = [&*format!("host: {host}:7099"), "sec-fetch-site: none"];

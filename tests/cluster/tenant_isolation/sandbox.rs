@@ -204,7 +204,7 @@ fn a_task_reaches_neither_a_metadata_service_nor_the_loopback_of_others() {
         );
     };
 
-    cluster.run_ok("roles on");
+    cluster.run_ok("roles on --strict=false");
     let host_and_metadata =
         " host host-6 host-any host-mapped metadata metadata-6 metadata-mapped host-udp";
     assert_reachable("vision", host_and_metadata);

@@ -60,7 +60,12 @@ fn identical_sources_and_models_are_isolated_between_projects() {
     // With roles still off, the source is stored in the layout that earlier releases use.
     let legacy_source = upload_source(admin_config, "earlier");
 
-    for line in ["project add a", "project add b", "user add ada --administrator", "roles on"] {
+    for line in [
+        "project add a",
+        "project add b",
+        "user add ada --administrator",
+        "roles on --strict=false",
+    ] {
         run_ok(admin_config, line);
     }
     // Each user is (client config, API key).

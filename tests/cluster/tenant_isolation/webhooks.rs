@@ -49,7 +49,7 @@ fn a_webhook_goes_only_to_the_addresses_that_an_administrator_allows() {
     };
 
     // The restriction also applies to a trigger created before strict roles were enabled.
-    run_expecting("roles on", 0);
+    run_expecting("roles on --strict=false", 0);
     create_webhook("localhost", 0);
     run_expecting("roles on --strict", 0);
     assert_delivery_blocked();

@@ -395,7 +395,7 @@ fn steps_are_isolated_on_s3_and_with_roles() {
                 &["project", "add", "a", "--folder", user_dir.to_str().expect("UTF-8")],
             )
             .expect_code(0);
-            invoke_cli(dir, &["roles", "on"]).expect_code(0);
+            invoke_cli(dir, &["roles", "on", "--strict=false"]).expect_code(0);
             args.splice(..0, ["--project", "a"]);
         }
         run(build_cli_command(dir, &args).current_dir(&user_dir)).expect_code(0);

@@ -7,6 +7,7 @@
 pub mod file;
 pub mod key;
 pub mod project;
+mod strict;
 pub mod user;
 
 use std::collections::BTreeMap;
@@ -33,11 +34,11 @@ pub enum RolesCommand {
     /// Require a key, a session or the cluster's token for every request, and confine jobs to their projects.
     On {
         /// Confine every task, refuse workers that cannot, and close the buckets that no project
-        /// has claimed [default: unchanged].
+        /// has claimed [default: true, if every connected worker can].
         #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
         strict: Option<bool>,
     },
-    /// Accept the earlier credentials again, and loopback requests without credentials.
+    /// Accept the earlier credentials again, and this Unix user's loopback requests without credentials.
     Off,
     /// Show whether roles are on, and which locations are closed.
     Show,
@@ -70,9 +71,14 @@ pub async fn roles(global: &GlobalArgs, command: RolesCommand) -> Result<()> {
     let client = connect_without_project(global).await?;
     let shows_locations = !matches!(command, RolesCommand::On { .. } | RolesCommand::Off);
     let spec = match command {
-        RolesCommand::On { strict } => set_roles_enabled(&client, true, strict).await?,
+        RolesCommand::On { strict: choice } => {
+            if choice.is_none() {
+                strict::check_workers(global, &client).await?;
+            }
+            set_roles_enabled(&client, true, choice.unwrap_or(true)).await?
+        }
         // Turning roles off also clears `--strict`.
-        RolesCommand::Off => set_roles_enabled(&client, false, Some(false)).await?,
+        RolesCommand::Off => set_roles_enabled(&client, false, false).await?,
         RolesCommand::AllowWebhooks { to } => set_webhook_rule(&client, &to, true).await?,
         RolesCommand::ForbidWebhooks { to } => set_webhook_rule(&client, &to, false).await?,
         RolesCommand::Show => read_access_policy(&client).await?,
@@ -113,17 +119,17 @@ pub async fn roles(global: &GlobalArgs, command: RolesCommand) -> Result<()> {
 async fn set_roles_enabled(
     client: &ClusterClient,
     roles_enabled: bool,
-    strict: Option<bool>,
+    is_strict: bool,
 ) -> Result<ClosedLocationsSpec> {
     let name = Roles::ID.parse()?;
     let spec = RolesSpec { enabled: roles_enabled };
     client.apply::<Roles>(name, &spec, BTreeMap::new(), Precondition::Any).await?;
 
     let policy = read_access_policy(client).await?;
-    match strict.filter(|is_strict| *is_strict != policy.is_strict) {
-        Some(is_strict) => update_access_policy(client, |spec| spec.is_strict = is_strict).await,
-        None => Ok(policy),
+    if policy.is_strict == is_strict {
+        return Ok(policy);
     }
+    update_access_policy(client, |spec| spec.is_strict = is_strict).await
 }
 
 async fn read_access_policy(client: &ClusterClient) -> Result<ClosedLocationsSpec> {
