@@ -15,7 +15,10 @@ pub mod vllm;
 use std::path::Path;
 use std::sync::OnceLock;
 
-pub use library::{LibraryAlgorithm, LibraryJobError, SEED_VARIABLE, change_encodings, libraries};
+pub use library::{
+    DATA_FILES_VARIABLE, LibraryAlgorithm, LibraryJobError, SEED_VARIABLE, change_encodings,
+    libraries,
+};
 
 /// The environment variable that points to the SageMaker SDK's admin configuration.
 pub const SDK_ADMIN_VARIABLE: &str = "SAGEMAKER_ADMIN_CONFIG_OVERRIDE";

@@ -20,6 +20,9 @@ use toml::Spanned;
 
 /// The environment variable that holds a job's seed.
 pub const SEED_VARIABLE: &str = "COHORT_SEED";
+/// The environment variable that makes an algorithm choose its files as the built-in ones do. The
+/// jobs of earlier releases lack it, and so resume on all files.
+pub const DATA_FILES_VARIABLE: &str = "COHORT_DATA_FILES";
 /// The environment variable that holds the content types of a job's channels, as a JSON object.
 pub(crate) const CONTENT_TYPES_VARIABLE: &str = "COHORT_CONTENT_TYPES";
 
@@ -227,6 +230,7 @@ impl LibraryAlgorithm {
             .filter_map(|(name, channel_spec)| Some((name, channel_spec.content_type.as_ref()?)));
         let environment = [
             (SEED_VARIABLE, job.seed.to_string()),
+            (DATA_FILES_VARIABLE, "dataset".to_owned()),
             ("COHORT_THREADS", resources.threads_per_rank.to_string()),
             (
                 CONTENT_TYPES_VARIABLE,

@@ -134,7 +134,8 @@ def relocated_centres():
     rows = (f"{0 if index % 9000 else index},1.000000000\n" for index in range(90_000))
     server.objects["train/rows.csv"] = GeneratedObject.from_bytes("".join(rows).encode())
     write_job("kmeans", "k = 10, epochs = 3")
-    test_channel = "channels.test.uri=s3://generated/train"
+    server.objects["points/rows.csv"] = GeneratedObject.from_bytes(b"0,1.0\n9000,1.0\n" * 50)
+    test_channel = "channels.test.uri=s3://generated/points"
     assert train("three", 3, test_channel) == train("one", 1, test_channel)
     assert "k is 10, but a sample has only" in logs("three")
 

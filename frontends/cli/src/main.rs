@@ -100,6 +100,11 @@ fn main() -> ExitCode {
             );
             return result.map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS);
         }
+        Command::DatasetFiles => {
+            let request = std::io::read_to_string(std::io::stdin()).unwrap_or_default();
+            println!("{}", data::answer_files_request(&request));
+            return ExitCode::SUCCESS;
+        }
         Command::Rank => return trainer::run_rank(),
         Command::Replica => return serve::run_replica(),
         Command::SelfTest { gpu } => return trainer::run_self_test(gpu),

@@ -12,11 +12,12 @@ import signal
 import sys
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
+from functools import cached_property
 from importlib import resources
 from pathlib import Path
 from typing import Any
 
-from . import ALGORITHM_FILE
+from . import ALGORITHM_FILE, dataset_files
 
 if sys.version_info >= (3, 11):
     import tomllib
@@ -24,6 +25,8 @@ else:
     import tomli as tomllib
 
 AUTO = "auto"
+# Other channels hold models, vocabularies or annotations, whose files are found by name.
+DATA_CHANNELS = ("train", "training", "validation", "test")
 # The exit code after a stop request. The job is incomplete, and resumes if it was preempted.
 STOPPED_EXIT_CODE = 128 + signal.SIGTERM
 
@@ -36,6 +39,8 @@ class Channel:
     content_type: str
     # Whether each instance receives a different subset of the files.
     is_sharded: bool
+    # Whether `files` selects the channel's split, and refuses incomplete data.
+    selects_files: bool = False
 
     @property
     def encoding(self) -> str | None:
@@ -44,7 +49,19 @@ class Channel:
         return charset[1] if charset else None
 
     def files(self) -> list[Path]:
-        """Returns the data files in sorted order, skipping empty, hidden and underscore-prefixed ones."""
+        """Returns the data files in sorted order."""
+        return list(self._selected_files) if self.selects_files else self.all_files()
+
+    @cached_property
+    def _selected_files(self) -> list[Path]:
+        files = self.all_files()
+        # A channel that names one file looks like a folder with only that file.
+        if len(files) < 2:
+            return files
+        return dataset_files.select_files(self.name, self.folder, files)
+
+    def all_files(self) -> list[Path]:
+        """Returns the files in sorted order, skipping empty, hidden and underscore-prefixed ones."""
         return [
             path
             for path in sorted(self.folder.rglob("*"))
@@ -178,7 +195,10 @@ class Job:
             it for it in supplied if it not in defaults or self.settings[it] != defaults[it]
         }
 
+        # A job that an earlier release started must resume on all files.
+        self.selects_files = getenv("COHORT_DATA_FILES") == "dataset"
         self.channels = self.find_channels()
+        self.check_test_channel()
         self.has_signal = False
 
     def config(self, name: str) -> Any:
@@ -191,6 +211,10 @@ class Job:
         # Content types from a job file, and those of augmented manifests.
         content_types = json.loads(os.environ.get("COHORT_CONTENT_TYPES", "{}"))
 
+        # The readers of images match them with annotations and lists, which may be in any folder.
+        train_types = self.schema.get("channels", {}).get("train", {}).get("content_types", [])
+        selects_files = self.selects_files and "image/*" not in train_types
+
         channels = {}
         for name in channel_configs or sorted(os.listdir(data_dir)):
             channel_config = channel_configs.get(name, {})
@@ -198,8 +222,20 @@ class Job:
                 sys.exit(f"channel {name}: Pipe mode is not available here; use File or FastFile")
             is_sharded = channel_config.get("S3DistributionType") == "ShardedByS3Key"
             content_type = content_types.get(name, channel_config.get("ContentType", ""))
-            channels[name] = Channel(name, data_dir / name, content_type, is_sharded)
+            # An instance's share of the files shows neither the splits nor the gaps.
+            is_whole = name in DATA_CHANNELS and not (is_sharded and self.count > 1)
+            channels[name] = Channel(
+                name, data_dir / name, content_type, is_sharded, selects_files and is_whole
+            )
         return channels
+
+    def check_test_channel(self) -> None:
+        train = self.channels.get("train") or self.channels.get("training")
+        test = self.channels.get("test")
+        if self.selects_files and train and test and train.all_files() and test.all_files():
+            dataset_files.check_test_channel(
+                self.module, self.is_requested, train.folder, test.folder
+            )
 
     def check_channels(self) -> None:
         known_channels = [*self.schema["channels"]]
@@ -238,7 +274,7 @@ class Job:
         hasher.update("".join(more).encode())
 
         for name in sorted(self.channels):
-            for path in self.channels[name].files():
+            for path in self.channels[name].all_files():
                 # Hash the path too, because a directory name can be a label.
                 hasher.update(os.fsencode(path.relative_to(self.base)))
                 with path.open("rb") as file:

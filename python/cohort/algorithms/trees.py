@@ -7,6 +7,7 @@ import os
 import re
 import sys
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from functools import cached_property
 from pathlib import Path
 from typing import Any
@@ -85,28 +86,25 @@ class TabularProblem:
             job.log(f"{job.schema['name']} trains on the CPU: the GPUs are not used")
 
         train_channel = channels[train_names.pop()]
-        files = {"train": train_channel.files(), "validation": []}
+        all_files = train_channel.all_files()
+        split_folders = {name: train_channel.folder / name for name in ("train", "validation")}
         validation_channel = channels.get("validation", train_channel)
-        categorical = gather(categorical_columns(files["train"]))
+        categorical = gather(categorical_columns(all_files))
         # A single channel may contain `train` and `validation` directories.
-        if any(gather(any((train_channel.folder / name).is_dir() for name in files))):
+        if any(gather(any(folder.is_dir() for folder in split_folders.values()))):
             files = {
-                name: [
-                    path
-                    for path in train_channel.files()
-                    if train_channel.folder / name in path.parents
-                ]
-                for name in files
+                name: replace(train_channel, name=name, folder=folder).files()
+                for name, folder in split_folders.items()
             }
             used_files = {*files["train"], *files["validation"]}
             if skipped_names := [
-                it.name
-                for it in train_channel.files()
-                if it not in used_files and tables.is_data_file(it)
+                it.name for it in all_files if it not in used_files and tables.is_data_file(it)
             ]:
                 job.log(
                     f"only the folders train and validation are read, not {format_list(skipped_names)}"
                 )
+        else:
+            files = {"train": train_channel.files(), "validation": []}
         if "validation" in channels:
             files["validation"] = validation_channel.files()
 

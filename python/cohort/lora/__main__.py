@@ -31,7 +31,7 @@ def parse_json_object(text: bytes, location: str) -> dict[str, Any]:
 
 
 def load_template(job: Job, channel: Channel) -> dict[str, str] | None:
-    path = next((it for it in channel.files() if it.name == TEMPLATE_FILE), None)
+    path = next((it for it in channel.all_files() if it.name == TEMPLATE_FILE), None)
     if not path:
         return None
 

@@ -181,26 +181,39 @@ def test_the_labels_of_totals_are_those_of_the_table_reader():
         ([1, 2, 3], [], None),
         ([1], [], None),
         ([0, 2], ["p-01-of-03"], None),
-        ([0, 2], [], "`p-01-of-03` is missing"),
-        ([0, 1], [], "`p-02-of-03` is missing"),
-        ([1, 2], [], "`p-00-of-03` is missing"),
+        ([0, 2], [], "`p-01-of-03`: this shard is missing"),
+        ([0, 1], [], "`p-02-of-03`: this shard is missing"),
+        ([1, 2], [], "`p-00-of-03`: this shard is missing"),
     ],
 )
 def test_missing_numbered_files_are_refused(tmp_path, numbers, other_share, expected):
     for number in numbers:
-        (tmp_path / f"p-{number:02}-of-03").touch()
-    channel = Channel("train", tmp_path, "", bool(other_share))
-    job = SimpleNamespace(count=2, channels={"train": channel})
+        (tmp_path / f"p-{number:02}-of-03").write_text("1")
+    is_sharded = bool(other_share)
+    channel = Channel("train", tmp_path, "", is_sharded, selects_files=not is_sharded)
+    job = SimpleNamespace(count=2, channels={"train": channel}, selects_files=True)
 
-    def check(is_resumed: bool) -> None:
-        check_numbered_files(job, lambda own_share: [own_share, other_share], lambda: is_resumed)
+    def check() -> None:
+        check_numbered_files(job, lambda own_share: [own_share, other_share])
+        channel.files()
 
-    check(is_resumed=True)
     if expected is None:
-        check(is_resumed=False)
+        check()
     else:
         with pytest.raises(SystemExit, match=expected):
-            check(is_resumed=False)
+            check()
+
+
+def test_a_channel_reads_its_split_unless_an_earlier_release_started_the_job(tmp_path):
+    names = ["README.md", "test.csv", "train.csv"]
+    for name in names:
+        (tmp_path / name).write_text("1")
+
+    def read(channel: str, selects_files: bool) -> list[str]:
+        return [it.name for it in Channel(channel, tmp_path, "", False, selects_files).files()]
+
+    assert (read("train", True), read("test", True)) == (["train.csv"], ["test.csv"])
+    assert read("train", False) == names
 
 
 @pytest.mark.parametrize("seed", range(10))

@@ -95,9 +95,10 @@ refused("must be unique", start, "three", HyperParameters={"k": "2"}, **job_opti
 # As in SageMaker's DeepAR example, the `test` channel's file is named train.json.
 series = {"start": "2020-01-01 00:00:00", "target": [1, 2, 3] * 9}
 put("series/train.json", json.dumps(series))
+put("longer/train.json", json.dumps({**series, "target": [1, 2, 3] * 10}))
 deepar_image = image_uris.retrieve("forecasting-deepar", "us-east-1")
 small_model = {"context_length": "3", "prediction_length": "2", "epochs": "1", "num_cells": "4"}
-channels = [channel(name, "series/") for name in ("train", "test")]
+channels = [channel("train", "series/"), channel("test", "longer/")]
 start(
     "deep",
     image=deepar_image,

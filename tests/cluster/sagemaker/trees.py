@@ -17,6 +17,7 @@ for _ in range(400):
     buys = "yes" if size > 0.5 and city == "Köln" else "no"
     lines.append(f"{size},{city},{buys},{100 * size + 50 * (city == 'Paris'):.1f}")
 Path("rows.csv").write_text("\n".join(lines))
+Path("fewer.csv").write_text("\n".join(lines[:-1]))
 Path("ask.csv").write_text("city,size\nKöln,0.9\nParis,0.9\nKöln,0.1\n")
 
 
@@ -25,7 +26,7 @@ def train_and_predict(name, algorithm, ranks, label, ignored):
         name = "{name}"
         algorithm = "{algorithm}"
         channels.train.uri = "rows.csv"
-        channels.test.uri = "rows.csv"
+        channels.test.uri = "fewer.csv"
         resources.ranks = {ranks}
         hyperparameters = {{ label = "{label}", ignored_columns = "{ignored}", learning_rate = 0.2 }}
     """)

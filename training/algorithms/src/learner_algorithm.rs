@@ -3,7 +3,7 @@
 
 use api_job::JobSpec;
 use api_job::schema::AlgorithmSchema;
-use data::LocalChannels;
+use data::{Channel, LocalChannels, check_test_channel};
 use learners::{JobContext, LearningAlgorithm, Model, SavedModel};
 use ops::Device;
 
@@ -31,6 +31,11 @@ impl Algorithm for LearnerAlgorithm {
         spec: &JobSpec,
         channels: &LocalChannels,
     ) -> Result<TrainingTask, AlgorithmError> {
+        if let Some(train) = Channel::find(spec, channels, "train")
+            && let Some(test) = Channel::find(spec, channels, "test")
+        {
+            check_test_channel(&spec.algorithm, spec.requested.is_some(), &train, &test)?;
+        }
         Ok(TrainingTask::Learner(self.0.open(&JobContext::new(spec, channels))?))
     }
 

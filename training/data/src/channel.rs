@@ -8,10 +8,10 @@ use std::sync::Arc;
 use api_job::JobSpec;
 
 use crate::error::DataError;
-use crate::files::dataset_files::is_metadata;
+use crate::files::dataset_files::{Content, is_metadata, remove_unreadable_tables, select_split};
+use crate::files::earlier_rules::{remove_new_compressions, was_metadata};
 use crate::files::numbering::record_missing_shards;
 use crate::files::source::DataSource;
-use crate::files::splits;
 use crate::files::streamed::StreamedFiles;
 use crate::files::walk::{is_hidden, walk_files};
 use crate::findings::ChannelFindings;
@@ -25,6 +25,8 @@ pub struct LocalChannels {
     pub streams: BTreeMap<String, Arc<dyn StreamedFiles>>,
     /// See [`Channel::is_resumed`].
     pub is_resumed: bool,
+    /// See [`Channel::uses_earlier_rules`].
+    pub uses_earlier_rules: bool,
 }
 
 impl<const N: usize> From<[(String, PathBuf); N]> for LocalChannels {
@@ -48,6 +50,9 @@ pub struct Channel<'a> {
     /// Whether the job continues from a checkpoint. It must then keep the data that it began with,
     /// so missing shards and copies of training files are not refused.
     pub is_resumed: bool,
+    /// Whether to choose the files of tables and images as earlier releases did, to resume a job
+    /// that one of them started.
+    pub uses_earlier_rules: bool,
     /// If set, the data are read from these files instead of from `path`.
     pub stream: Option<&'a Arc<dyn StreamedFiles>>,
 }
@@ -61,6 +66,7 @@ impl<'a> Channel<'a> {
             content_type: None,
             allow_skipped: false,
             is_resumed: false,
+            uses_earlier_rules: false,
             stream: None,
         }
     }
@@ -71,7 +77,16 @@ impl<'a> Channel<'a> {
         let stream = channels.streams.get(name);
         let content_type = spec.channels.get(name).and_then(|c| c.content_type.as_deref());
         let (allow_skipped, is_resumed) = (spec.allow_skipped, channels.is_resumed);
-        Some(Self { name, path, content_type, allow_skipped, is_resumed, stream })
+        let uses_earlier_rules = channels.uses_earlier_rules;
+        Some(Self {
+            name,
+            path,
+            content_type,
+            allow_skipped,
+            is_resumed,
+            uses_earlier_rules,
+            stream,
+        })
     }
 
     /// Returns the job's channel called `name`.
@@ -124,7 +139,7 @@ impl<'a> Channel<'a> {
         }
 
         for paths in [&mut files, &mut empty_files] {
-            for path in paths.extract_if(.., |path| is_metadata(self.relative_path(path))) {
+            for path in paths.extract_if(.., |path| self.is_metadata(path)) {
                 findings.record_skipped_file("not data", source.relative_name(&path));
             }
         }
@@ -135,7 +150,12 @@ impl<'a> Channel<'a> {
             return Err(source.malformed(format!("contains no data{}", findings.format_skipped())));
         }
 
-        let files = splits::select_split(&source, files, findings)?;
+        let mut files = select_split(self, Content::Rows, files, findings)?;
+        if self.uses_earlier_rules {
+            remove_new_compressions(&mut files);
+        } else {
+            remove_unreadable_tables(&source, &mut files, findings);
+        }
         if !self.is_resumed && !self.streams_single_file() {
             let empty_files = Vec::from_iter(empty_files.iter().map(|it| self.relative_path(it)));
             let shards = files.iter().map(|path| self.relative_path(path));
@@ -153,7 +173,14 @@ impl<'a> Channel<'a> {
         self.stream.is_some_and(is_named)
     }
 
-    fn relative_path<'p>(&self, path: &'p Path) -> &'p Path {
+    fn is_metadata(&self, path: &Path) -> bool {
+        match self.uses_earlier_rules {
+            true => was_metadata(path),
+            false => is_metadata(self.relative_path(path)),
+        }
+    }
+
+    pub(crate) fn relative_path<'p>(&self, path: &'p Path) -> &'p Path {
         path.strip_prefix(self.path).unwrap_or(path)
     }
 }

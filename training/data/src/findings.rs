@@ -127,6 +127,10 @@ impl ChannelFindings {
         }
     }
 
+    pub(crate) fn first_unusable(&self) -> Option<&str> {
+        self.first_unusable.as_deref()
+    }
+
     pub(crate) fn has_unusable_samples(&self) -> bool {
         self.unusable_samples > 0
     }

@@ -30,9 +30,10 @@ use crate::channel::Channel;
 use crate::dataset::BlockInput;
 use crate::dataset::{Dataset, Microbatch, SampleStream};
 use crate::error::DataError;
+use crate::files::dataset_files::{Content, is_metadata, remove_unreadable_tables, select_split};
+use crate::files::earlier_rules::remove_new_compressions;
 use crate::files::numbering::record_missing_shards;
 use crate::files::source::{DataSource, has_extension};
-use crate::files::splits;
 use crate::files::walk::walk_files;
 use crate::findings::ChannelFindings;
 use crate::images::augment::AugmentOptions;
@@ -154,7 +155,7 @@ fn load_images(
     let manifest = ManifestReader::open(channel)?;
     let (format, files) = match lists.is_some() || manifest.path().is_some() {
         true => (StorageFormat::ImageFiles, Vec::new()),
-        false => discover_files(&source, channel.content_type, &mut findings)?,
+        false => discover_files(channel, &mut findings)?,
     };
     if format == StorageFormat::Tables && !channel.is_resumed {
         // A file that is itself the channel has an empty name here, and so is in no series.
@@ -264,11 +265,11 @@ impl StorageFormat {
 /// Detects a channel's format and returns the files in that format. Other files are recorded in
 /// `findings`.
 fn discover_files(
-    source: &DataSource<'_>,
-    content_type: Option<&str>,
+    channel: &Channel<'_>,
     findings: &mut ChannelFindings,
 ) -> Result<(StorageFormat, Vec<PathBuf>), DataError> {
-    let declared_format = content_type.map(StorageFormat::from_content_type).transpose();
+    let source = &channel.source();
+    let declared_format = channel.content_type.map(StorageFormat::from_content_type).transpose();
     let declared_format = declared_format.map_err(|m| source.malformed(m))?;
 
     if !source.is_folder()? {
@@ -287,7 +288,10 @@ fn discover_files(
         };
     }
 
-    let files = skip_compressed_copies(source, walk_files(source, findings)?, findings);
+    let mut files = skip_compressed_copies(source, walk_files(source, findings)?, findings);
+    if channel.uses_earlier_rules {
+        remove_new_compressions(&mut files);
+    }
     let has_format = |format: StorageFormat| files.iter().any(|path| format.matches_file(path));
     let format = declared_format.unwrap_or_else(|| {
         // If there are both tables and images, several image folders suggest classes, with the
@@ -305,7 +309,14 @@ fn discover_files(
     });
 
     let has_matching_names = has_format(format);
+    let checks_tables = format == StorageFormat::Tables && !channel.uses_earlier_rules;
+    if checks_tables {
+        remove_unreadable_tables(source, &mut files, findings);
+    }
     let (files, other_files): (Vec<_>, Vec<_>) = files.into_iter().partition(|path| {
+        if checks_tables && is_metadata(channel.relative_path(path)) {
+            return false;
+        }
         // With an explicit content type, table shards may have any names.
         format.matches_file(path)
             || (declared_format == Some(StorageFormat::Tables)
@@ -316,7 +327,8 @@ fn discover_files(
         findings.record_skipped_file(format.skip_reason(), source.relative_name(&path));
     }
 
-    let files = splits::select_split(source, files, findings)?;
+    let content = if format == StorageFormat::ImageFiles { Content::Images } else { Content::Rows };
+    let files = select_split(channel, content, files, findings)?;
     if files.is_empty() {
         return Err(source.malformed(
             "holds no images: expected a folder of images per class, tables or idx files",

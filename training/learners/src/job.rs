@@ -71,12 +71,6 @@ impl<'a> JobContext<'a> {
         Ok(Some(Table::open_held_out_for_lanes(&channel, train.preprocessor(), self.lane_count())?))
     }
 
-    /// Fails if the job's `test` channel holds the training files.
-    pub(crate) fn check_test_is_held_out(&self) -> Result<(), LearnError> {
-        let Some(test) = self.channel("test") else { return Ok(()) };
-        Ok(test.check_held_out_from(&self.train_channel()?)?)
-    }
-
     /// Deserializes the hyperparameters into a struct. Values set to `auto` are omitted, so their
     /// fields must be `Option`s.
     pub fn settings<T: DeserializeOwned>(&self) -> Result<T, LearnError> {

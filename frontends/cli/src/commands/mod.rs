@@ -449,6 +449,9 @@ pub enum Command {
     /// Read tables on behalf of the parent Python process.
     #[command(hide = true)]
     TableReader,
+    /// Choose a dataset's files on behalf of the parent Python process.
+    #[command(hide = true)]
+    DatasetFiles,
 }
 
 /// Makes `up`, `restore` and commands with --local use ./cluster.toml if there is no --config.
@@ -607,6 +610,7 @@ pub async fn run(mut cli: Cli) -> Result<()> {
         | Command::Replica
         | Command::SelfTest { .. }
         | Command::TableReader
+        | Command::DatasetFiles
         | Command::CheckPart => Ok(()),
     }
 }

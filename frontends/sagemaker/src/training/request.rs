@@ -130,6 +130,9 @@ pub(crate) async fn build_command(
     let mut command =
         images::build_command(image, runtime.as_ref(), id, argv).with_request(request.clone());
     command.image = command.image.filter(|_| !is_lora);
+    if command.module().is_some() {
+        environment.insert(python::DATA_FILES_VARIABLE.to_owned(), "dataset".to_owned());
+    }
     // Downloading a model from the Hugging Face Hub needs the network. Lifting isolation is safe if
     // the command is one of Cohort's own modules, because no user code runs.
     let needs_network = is_from_hub && command.network_isolation && command.module().is_some();

@@ -193,11 +193,7 @@ def train(job: Job) -> None:
     is_partitioned = should_partition(
         job, data_loading, peers.gather, lambda: has_whole_table_checkpoint(job)
     )
-    check_numbered_files(
-        job,
-        peers.gather if is_partitioned else None,
-        lambda: any(peers.gather(job.rank == 0 and (job.checkpoints / CHECKPOINT_FILE).exists())),
-    )
+    check_numbered_files(job, peers.gather)
     problem_class = PartitionedProblem if is_partitioned else trees.TabularProblem
     problem = problem_class(job, implied_label_kind, peers.gather)
 

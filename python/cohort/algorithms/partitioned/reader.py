@@ -18,10 +18,10 @@ from typing import Any
 
 from ...files import InputError
 from .. import tables
+from ..dataset_files import check_numbering
 from ..frames import Frame
 from ..job import Channel, Job
 from .group import InstanceGroup
-from .numbering import describe_missing_files
 from .rows import Batch, checksum
 from .scan import TableScan, scan_table
 
@@ -60,34 +60,20 @@ def should_partition(
     return True
 
 
-def check_numbered_files(
-    job: Job, gather: tables.Gather | None, is_resumed: Callable[[], bool]
-) -> None:
-    """Exits if a numbered file is missing, unless the job must keep the data that it began with.
+def check_numbered_files(job: Job, gather: tables.Gather) -> None:
+    """Exits if a numbered file is missing from a channel that the instances have divided."""
+    if not job.selects_files or job.count == 1:
+        return
 
-    Sharded channels need `gather`, which older releases do not expect.
-    """
     for name, channel in sorted(job.channels.items()):
-        is_divided = channel.is_sharded and job.count > 1
-        if name in NON_TABLE_CHANNELS or (is_divided and not gather):
+        if name in NON_TABLE_CHANNELS or not channel.is_sharded:
             continue
 
-        # Unlike `channel.files()`, this includes empty files.
-        paths = sorted(channel.folder.rglob("*-of-*"))
-        file_names = [
-            str(path.relative_to(channel.folder))
-            for path in paths
-            if not path.name.startswith((".", "_"))
-        ]
-        if is_divided and gather:
-            file_names = [it for share in gather(file_names) for it in share]
-
-        # A channel that names one file looks like a folder with only that file.
-        problems = "; ".join(describe_missing_files(file_names)) if len(file_names) > 1 else ""
-        if problems and not is_resumed():
-            raise SystemExit(
-                f"channel {name}: {problems}: add it, or rename the others to train without it"
-            )
+        paths = [it for it in channel.all_files() if "-of-" in it.name]
+        own_names = [str(path.relative_to(channel.folder)) for path in paths]
+        names = [it for share in gather(own_names) for it in share]
+        if len(names) > 1:
+            check_numbering(name, names)
 
 
 def create_group(job: Job, gather: tables.Gather) -> InstanceGroup:

@@ -5,12 +5,15 @@
 mod tests;
 
 use std::collections::{BTreeSet, HashMap, HashSet};
+use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 
+use super::earlier_rules::select_outermost_split;
 use super::numbering::record_missing_shards;
 use super::source::{DataSource, has_extension};
 use super::splits::DatasetSplit;
 use super::walk::is_hidden;
+use crate::channel::Channel;
 use crate::error::DataError;
 use crate::findings::ChannelFindings;
 
@@ -38,6 +41,22 @@ const CORPUS_EXTENSIONS: [&str; 16] = [
     "avro", "tar", "tgz", "lz4", "br",
 ];
 
+/// The extensions of tables that no reader can open.
+const UNREADABLE_EXTENSIONS: [&str; 4] = ["arrow", "avro", "feather", "orc"];
+/// The extensions of compression formats that no reader can open.
+const UNREADABLE_COMPRESSIONS: [&str; 5] = ["bz2", "lz4", "br", "zip", "7z"];
+
+/// What a dataset's files hold, which decides the names that count as data.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Content {
+    /// Any file may be a document, including source code.
+    Text,
+    /// Tables and shards, whose files may have any extension.
+    Rows,
+    /// One image per file. Only folders name a split, since `cat/test_1.png` is just a cat.
+    Images,
+}
+
 /// A file in a dataset's folder.
 #[derive(Debug)]
 pub(crate) struct ListedFile {
@@ -59,6 +78,7 @@ pub(crate) fn is_metadata(path: &Path) -> bool {
 
     let is_description = DESCRIPTION_NAMES.contains(&stem.as_str())
         || stem.ends_with(".recipe")
+        || stem == "sample_submission"
         || (is_prose && has_prefix(&["readme", "license-", "_committed_", "_started_"]));
     let is_companion = COMPANION_NAMES.contains(&stem.as_str())
         && has_extension(path, &["json", "txt", "model", "bpe"]);
@@ -97,22 +117,93 @@ pub(crate) fn select_text_files(
         }
     }
 
-    let mut selected = retain_split(source, files, selected, findings)?;
+    let paths = Vec::from_iter(files.iter().map(|file| file.path.as_path()));
+    let mut selected = retain_split(source, Content::Text, &paths, selected, findings)?;
     skip_merged_parts(files, &mut selected, findings);
     record_missing_shards(selected.iter().map(|file| &files[*file].path), &[], findings);
     findings.check_skipped(source, 0, allow_skipped)?;
     Ok(selected)
 }
 
+/// Returns the tables or images of the channel's split, and records the others in `findings`.
+///
+/// # Errors
+/// Fails if the channel's split is unclear.
+pub(crate) fn select_split(
+    channel: &Channel<'_>,
+    content: Content,
+    files: Vec<PathBuf>,
+    findings: &mut ChannelFindings,
+) -> Result<Vec<PathBuf>, DataError> {
+    let source = channel.source();
+    if channel.uses_earlier_rules {
+        return select_outermost_split(&source, files, findings);
+    }
+
+    let paths = Vec::from_iter(files.iter().map(|path| channel.relative_path(path)));
+    let candidates = Vec::from_iter(0..paths.len());
+    let selected = retain_split(&source, content, &paths, candidates, findings)?;
+
+    // Only warn, because scripts often use the same file name for every channel.
+    let is_training = |path: &&Path| {
+        named_splits(path, content).first().is_some_and(|it| it.1 == DatasetSplit::Train)
+    };
+    if let Some(first) = paths.first()
+        && DatasetSplit::from_name(channel.name) != Some(DatasetSplit::Train)
+        && paths.iter().all(is_training)
+    {
+        findings.warn(format!(
+            "all its files are named like training data, such as `{}`: if they are, the metrics of \
+             `{}` will be too optimistic",
+            first.display(),
+            channel.name
+        ));
+    }
+    Ok(selected.into_iter().map(|file| files[file].clone()).collect())
+}
+
+/// Removes the tables that no reader can open, and records them as unusable. An archive next to its
+/// unpacked table is not such a file.
+pub(crate) fn remove_unreadable_tables(
+    source: &DataSource<'_>,
+    files: &mut Vec<PathBuf>,
+    findings: &mut ChannelFindings,
+) {
+    let is_unreadable = |path: &&PathBuf| {
+        let unpacked = path.with_extension("");
+        has_extension(path, &UNREADABLE_EXTENSIONS)
+            || (has_extension(path, &UNREADABLE_COMPRESSIONS)
+                && is_named_like_corpus(&unpacked)
+                && !files.contains(&unpacked))
+    };
+    let unreadable: HashSet<PathBuf> = files.iter().filter(is_unreadable).cloned().collect();
+    // Without other files, the reader's own error says more.
+    if unreadable.len() == files.len() {
+        return;
+    }
+    for path in files.extract_if(.., |path| unreadable.contains(&*path)) {
+        let reason = "its format cannot be read: unpack it, or convert it to CSV or Parquet";
+        findings.record_unusable_file(reason, source.relative_name(&path));
+    }
+}
+
 /// Returns the splits that the components of `path` name, outermost first, each with the folder
 /// that holds the component. Source code such as `train.py` belongs to no split.
-fn named_splits(path: &Path) -> Vec<(&Path, DatasetSplit)> {
-    let may_be_split = path.extension().is_none()
-        || is_named_like_corpus(path)
-        || has_extension(path, &SHARD_EXTENSIONS)
-        || has_extension(path, &["train", "valid", "dev", "test", "xz", "bz2", "zip", "7z"]);
+fn named_splits(path: &Path, content: Content) -> Vec<(&Path, DatasetSplit)> {
+    let may_be_split = match content {
+        Content::Text => {
+            path.extension().is_none()
+                || is_named_like_corpus(path)
+                || has_extension(path, &SHARD_EXTENSIONS)
+                || has_extension(path, &["train", "valid", "dev", "test", "xz", "bz2", "zip", "7z"])
+        }
+        Content::Rows => !has_extension(path, &["py", "ipynb", "sh"]),
+        Content::Images => true,
+    };
     let mut splits = Vec::new();
-    for component in path.ancestors().filter(|_| may_be_split) {
+    for component in
+        path.ancestors().skip(usize::from(content == Content::Images)).filter(|_| may_be_split)
+    {
         let split = component.file_name().and_then(|it| DatasetSplit::from_name(it.to_str()?));
         splits.extend(component.parent().zip(split));
     }
@@ -123,13 +214,18 @@ fn named_splits(path: &Path) -> Vec<(&Path, DatasetSplit)> {
 /// Keeps the channel's split, if a folder at any depth holds several.
 fn retain_split(
     source: &DataSource<'_>,
-    files: &[ListedFile],
+    content: Content,
+    paths: &[&Path],
     candidates: Vec<usize>,
     findings: &mut ChannelFindings,
 ) -> Result<Vec<usize>, DataError> {
     let mut splits_by_folder = HashMap::<&Path, BTreeSet<DatasetSplit>>::new();
-    for (folder, split) in candidates.iter().flat_map(|file| named_splits(&files[*file].path)) {
-        splits_by_folder.entry(folder).or_default().insert(split);
+    let mut split_extensions = HashSet::<&OsStr>::new();
+    for path in candidates.iter().map(|file| paths[*file]) {
+        for (folder, split) in named_splits(path, content) {
+            splits_by_folder.entry(folder).or_default().insert(split);
+            split_extensions.extend(path.extension());
+        }
     }
     splits_by_folder.retain(|_, splits| splits.len() > 1);
     if splits_by_folder.is_empty() {
@@ -139,15 +235,24 @@ fn retain_split(
     let channel = source.channel.unwrap_or("train");
     let exists = |split: &DatasetSplit| splits_by_folder.values().any(|it| it.contains(split));
     let wanted_split = DatasetSplit::preferred_for(channel).into_iter().find(exists);
-    let advice = match source.channel {
-        Some(_) => "or set hyperparameters.data_files = \"all\" to read every file",
-        None => "or name the files to pack",
+    let advice = match (content, source.channel) {
+        (Content::Rows | Content::Images, _) => "or specify the files in the channel's uri",
+        (Content::Text, Some(_)) => {
+            "or set hyperparameters.data_files = \"all\" to read every file"
+        }
+        (Content::Text, None) => "or name the files to pack",
+    };
+    let is_data = |path: &Path| match content {
+        Content::Text => is_named_like_corpus(path) || has_extension(path, &SHARD_EXTENSIONS),
+        Content::Rows => path.extension().is_some_and(|it| split_extensions.contains(it)),
+        // Next to the splits there are often previews, or images that have no labels.
+        Content::Images => !path.ancestors().any(|folder| splits_by_folder.contains_key(folder)),
     };
 
     let mut selected = Vec::new();
     for file in candidates {
-        let path = &files[file].path;
-        let splits = named_splits(path);
+        let path = paths[file];
+        let splits = named_splits(path, content);
         let deciding = splits.iter().find(|it| splits_by_folder.contains_key(it.0));
         let split = deciding.or(splits.last()).map(|it| it.1);
         if split.is_some() && split == wanted_split {
@@ -155,7 +260,7 @@ fn retain_split(
         } else if split.is_some() {
             findings
                 .record_skipped_file("another split of the dataset", path.display().to_string());
-        } else if is_named_like_corpus(path) || has_extension(path, &SHARD_EXTENSIONS) {
+        } else if is_data(path) {
             return Err(source.malformed(format!(
                 "holds several splits, but `{}` is in none of them: move it elsewhere, put its \
                  split into its name, {advice}",

@@ -15,16 +15,30 @@ use crate::findings::ChannelFindings;
 /// Files of one size are compared by this many bytes at each end, so that streams stay cheap.
 const COMPARED_BYTES: u64 = 64 << 10;
 
-impl Channel<'_> {
-    /// Checks that this channel's scores would not be computed on the files of `train`.
-    ///
-    /// # Errors
-    /// Fails, naming both files, if the channels share data.
-    pub fn check_held_out_from(&self, train: &Channel<'_>) -> Result<(), DataError> {
-        if self.is_resumed {
-            return Ok(());
-        }
+/// Checks that a job's `test` scores would not be computed on its training files. `is_requested`
+/// says whether the job came through the SageMaker API.
+///
+/// # Errors
+/// Fails, naming both files, if the channels share data.
+pub fn check_test_channel(
+    algorithm: &str,
+    is_requested: bool,
+    train: &Channel<'_>,
+    test: &Channel<'_>,
+) -> Result<(), DataError> {
+    let may_share_files = match algorithm {
+        // It finds the anomalies among its training rows, and never trains on their labels.
+        "randomcutforest" => true,
+        // SageMaker tunes these only by a `test:` metric, so its SDK's users repeat the training
+        // data there. They have no labels that a model could memorise.
+        "kmeans" | "lda" | "ntm" => is_requested,
+        _ => false,
+    };
+    if may_share_files || test.is_resumed { Ok(()) } else { test.check_held_out_from(train) }
+}
 
+impl Channel<'_> {
+    fn check_held_out_from(&self, train: &Channel<'_>) -> Result<(), DataError> {
         let (own_files, train_files) = (self.sized_files()?, train.sized_files()?);
         let own_sizes: HashSet<u64> = own_files.iter().map(|file| file.1).collect();
         let train_sizes: HashSet<u64> = train_files.iter().map(|file| file.1).collect();
@@ -131,6 +145,18 @@ mod tests {
 
         let resumed = Channel { is_resumed: true, ..channel };
         assert_eq!(resumed.list_files(&mut ChannelFindings::default()).unwrap().len(), 1);
-        Channel { name: "test", ..resumed }.check_held_out_from(&resumed).unwrap();
+        check_test_channel("knn", false, &resumed, &Channel { name: "test", ..resumed }).unwrap();
+    }
+
+    #[test]
+    fn only_some_unsupervised_jobs_may_test_on_their_training_files() {
+        let folder = TestFolder::with_files(&[("a.csv", b"y,x\n0,1\n")]);
+        let path = folder.path("");
+        let [train, test] = ["train", "test"].map(|name| Channel::new(name, &path));
+        let is_accepted = |algorithm: &str, is_requested: bool| {
+            check_test_channel(algorithm, is_requested, &train, &test).is_ok()
+        };
+        assert!(is_accepted("randomcutforest", false) && is_accepted("kmeans", true));
+        assert!(!is_accepted("kmeans", false) && !is_accepted("xgboost", true));
     }
 }

@@ -2,13 +2,6 @@
 //! held-out split: `train-images…` and `t10k-images…`, `train.csv` and `test.csv`, or `train/` and
 //! `val/`.
 
-use std::collections::BTreeSet;
-use std::path::{Path, PathBuf};
-
-use crate::error::DataError;
-use crate::files::source::DataSource;
-use crate::findings::ChannelFindings;
-
 /// A split, as recognized from a file, folder or channel name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum DatasetSplit {
@@ -53,88 +46,21 @@ impl DatasetSplit {
     }
 }
 
-/// Returns the files of the channel's split, and records the others in `findings`. Splits are
-/// detected in the first folder level that has more than one entry.
-///
-/// # Errors
-/// Fails if the folder holds several splits, but none for the channel.
-pub(crate) fn select_split(
-    source: &DataSource<'_>,
-    files: Vec<PathBuf>,
-    findings: &mut ChannelFindings,
-) -> Result<Vec<PathBuf>, DataError> {
-    let Some(channel) = source.channel else { return Ok(files) };
-    let mut root = source.path.to_owned();
-    loop {
-        let names: BTreeSet<String> =
-            files.iter().filter_map(|path| first_component_below(&root, path)).collect();
-        let splits: BTreeSet<DatasetSplit> =
-            names.iter().filter_map(|name| DatasetSplit::from_name(name)).collect();
-        let selected_split =
-            DatasetSplit::preferred_for(channel).into_iter().find(|split| splits.contains(split));
-
-        // Require at least two split names. A single one may be a class name, such as a `train`
-        // folder next to `bus` and `car`.
-        let has_multiple_splits = splits.len() > 1;
-        let format_names = || Vec::from_iter(names.iter().take(3).map(String::as_str)).join("`, `");
-        if selected_split.is_none() && has_multiple_splits {
-            return Err(source.malformed(format!(
-                "has no split for the channel `{channel}`, only `{}`: specify its files in the \
-                 channel's uri",
-                format_names()
-            )));
-        }
-
-        // A held-out channel with only training files is suspicious. Only warn, because scripts
-        // often use the same file name for every channel.
-        let has_only_training = !names.is_empty()
-            && names.iter().all(|name| DatasetSplit::from_name(name) == Some(DatasetSplit::Train));
-        if selected_split.is_none() && has_only_training {
-            findings.warn(format!(
-                "it contains only `{}`: if this is the training data, the metrics of `{channel}` \
-                 will be too optimistic",
-                format_names()
-            ));
-            return Ok(files);
-        }
-
-        if has_multiple_splits {
-            let is_in_split = |path: &PathBuf| {
-                first_component_below(&root, path).and_then(|name| DatasetSplit::from_name(&name))
-                    == selected_split
-            };
-            let (selected, other_files): (Vec<_>, Vec<_>) =
-                files.into_iter().partition(is_in_split);
-            for path in other_files {
-                findings.record_skipped_file(
-                    "another split of the dataset",
-                    source.relative_name(&path),
-                );
-            }
-            return Ok(selected);
-        }
-
-        let mut names = names.into_iter();
-        let (Some(only_child), None) = (names.next(), names.next()) else { return Ok(files) };
-        root.push(only_child);
-    }
-}
-
-/// Returns the first component of `path` relative to `root`.
-fn first_component_below(root: &Path, path: &Path) -> Option<String> {
-    let first = path.strip_prefix(root).ok()?.components().next()?;
-    Some(first.as_os_str().to_string_lossy().into_owned())
-}
-
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use std::path::Path;
+
+    use crate::channel::Channel;
+    use crate::files::dataset_files::{Content, select_split};
+    use crate::findings::ChannelFindings;
 
     fn selected_files(channel: &str, names: &[&str]) -> Vec<String> {
-        let source = DataSource::channel(channel, Path::new("/data"));
+        let channel = Channel::new(channel, Path::new("/data"));
+        let source = channel.source();
         let files = names.iter().map(|name| source.path.join(name)).collect();
         let mut findings = ChannelFindings::new(&source);
-        let selected = select_split(&source, files, &mut findings).expect("there is such a part");
+        let selected = select_split(&channel, Content::Rows, files, &mut findings)
+            .expect("there is such a part");
         let skipped_count: u64 =
             findings.into_text_report(0, 0).left_out.iter().map(|l| l.count).sum();
         assert_eq!(selected.len() + skipped_count as usize, names.len(), "each is used or named");
@@ -161,13 +87,38 @@ mod tests {
     }
 
     #[test]
+    fn splits_of_tables_are_selected_at_any_depth() {
+        let files = ["a/test.csv", "a/train.csv", "b/test.csv", "b/train.csv", "notes.txt"];
+        assert_eq!(selected_files("train", &files), ["a/train.csv", "b/train.csv"]);
+
+        let channel = Channel::new("train", Path::new("/data"));
+        let files = ["more.csv", "test.csv", "train.csv"].map(|name| channel.path.join(name));
+        let error =
+            select_split(&channel, Content::Rows, files.into(), &mut ChannelFindings::default());
+        assert!(error.unwrap_err().to_string().contains("`more.csv` is in none of them"));
+    }
+
+    #[test]
+    fn the_name_of_an_image_is_no_split() {
+        let channel = Channel::new("train", Path::new("/data"));
+        let files = ["cat/test_1.png", "cat/train_1.png"].map(|name| channel.path.join(name));
+        let mut findings = ChannelFindings::default();
+        let selected = select_split(&channel, Content::Images, files.to_vec(), &mut findings);
+        assert_eq!(selected.unwrap(), files);
+    }
+
+    #[test]
     fn a_held_out_channel_reads_its_only_file_whatever_its_name() {
-        let source = DataSource::channel("test", Path::new("/data"));
+        let channel = Channel::new("test", Path::new("/data"));
+        let source = channel.source();
         let files = vec![source.path.join("train.json")];
         let mut findings = ChannelFindings::new(&source);
-        assert_eq!(select_split(&source, files.clone(), &mut findings).expect("read"), files);
+        assert_eq!(
+            select_split(&channel, Content::Rows, files.clone(), &mut findings).expect("read"),
+            files
+        );
         let warnings = findings.into_text_report(0, 0).warnings;
-        assert!(warnings[0].starts_with("it contains only `train.json`"), "{warnings:?}");
+        assert!(warnings[0].contains("training data, such as `train.json`"), "{warnings:?}");
     }
 
     #[test]
@@ -177,7 +128,7 @@ mod tests {
             &["train-1.csv", "train-2.csv"],
             // Here `train` is a class of vehicle.
             &["bus/1.png", "train/1.png", "car/1.png"],
-            &["cat/train_1.png", "cat/test_1.png", "dog/1.png"],
+            &["data.csv", "test.py", "train.py"],
         ] {
             assert_eq!(selected_files("train", files), files);
         }

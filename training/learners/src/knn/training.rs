@@ -56,7 +56,6 @@ impl KnnLearner {
 
         let is_regressor = settings.predictor_type == "regressor";
         let label = if is_regressor { TargetKind::Number } else { TargetKind::Classes(None) };
-        job.check_test_is_held_out()?;
         let tables = JobTables::open(job, label)?;
         let features = tables.train.features();
         let rows = tables.train.rows() as usize;

@@ -60,7 +60,6 @@ impl SupervisedData {
             PredictionTask::Multiclass => TargetKind::Classes(class_count),
         };
 
-        job.check_test_is_held_out()?;
         let train = job.open_train_table(target)?;
         if train.class_rows().contains(&train.rows()) {
             let problem =

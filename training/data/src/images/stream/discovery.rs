@@ -6,9 +6,9 @@ use std::sync::Arc;
 
 use crate::channel::Channel;
 use crate::error::DataError;
+use crate::files::dataset_files::{Content, select_split};
 use crate::files::shard_reader::ShardReader;
 use crate::files::source::has_extension;
-use crate::files::splits::select_split;
 use crate::files::streamed::StreamedFiles;
 use crate::files::walk::is_hidden;
 use crate::findings::ChannelFindings;
@@ -115,6 +115,10 @@ pub(super) fn discover(
         let path = reader.stream.file_path(file);
         if path.ancestors().any(is_hidden) {
             findings.record_skipped_file("hidden", path.display().to_string());
+        } else if channel.uses_earlier_rules
+            && path.extension().is_some_and(|it| it == "xz" || it == "zstd")
+        {
+            unknown_files.push(file);
         } else if let Some(kind) = FileKind::from_name(&path) {
             files_by_kind.entry(kind).or_default().push(file);
         } else if is_metadata(&path) || is_table(&path) {
@@ -233,7 +237,8 @@ fn retain_split(
     }
 
     let representative_count = representatives.len();
-    let selected = select_split(&channel.source(), representatives, findings)?;
+    let content = if *kind == FileKind::Image { Content::Images } else { Content::Rows };
+    let selected = select_split(channel, content, representatives, findings)?;
     if selected.len() < representative_count {
         let selected: HashSet<PathBuf> = selected.into_iter().collect();
         files.retain(|file| selected.contains(&representative(file)));

@@ -1,0 +1,45 @@
+"""Asks the `cluster` program about a dataset's files, so that all algorithms follow the same rules."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+from collections.abc import Iterable
+from pathlib import Path
+
+
+def select_files(channel: str, folder: Path, files: list[Path]) -> list[Path]:
+    """Returns the data files of the channel's split. Exits if some are missing or cannot be read."""
+    names = set(_request("list", channel=channel, folder=str(folder)))
+    return [it for it in files if _as_unicode(it.relative_to(folder)) in names]
+
+
+def check_numbering(channel: str, names: Iterable[str]) -> None:
+    """Exits if a file is missing from a series such as `part-00003-of-00010.csv`."""
+    _request("check_numbering", channel=channel, names=[*map(_as_unicode, names)])
+
+
+def check_test_channel(algorithm: str, is_requested: bool, train: Path, test: Path) -> None:
+    """Exits if `test` holds a copy of a training file."""
+    _request(
+        "check_test",
+        algorithm=algorithm,
+        is_requested=is_requested,
+        train=str(train),
+        test=str(test),
+    )
+
+
+def _as_unicode(name: str | Path) -> str:
+    return os.fsencode(name).decode(errors="replace")
+
+
+def _request(kind: str, **arguments: object) -> list[str]:
+    command = [os.environ.get("COHORT_PROGRAM", "cluster"), "dataset-files"]
+    response = json.loads(
+        subprocess.check_output(command, input=json.dumps({kind: arguments}).encode())
+    )
+    if "error" in response:
+        raise SystemExit(response["error"])
+    return list(response["files"])

@@ -1,0 +1,80 @@
+//! Lets the algorithms that are written in Python choose their files by the same rules. They send
+//! one request to `cluster dataset-files`; see `python/cohort/algorithms/dataset_files.py`.
+
+use std::path::PathBuf;
+
+use serde::Deserialize;
+use serde_json::json;
+
+use super::numbering::record_missing_shards;
+use super::overlap::check_test_channel;
+use crate::channel::Channel;
+use crate::findings::ChannelFindings;
+
+#[derive(Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum FilesRequest {
+    /// Lists a channel's data files.
+    List { channel: String, folder: PathBuf },
+    /// Looks for a gap in the files of a channel that is divided among hosts.
+    CheckNumbering { channel: String, names: Vec<PathBuf> },
+    /// See [`check_test_channel`].
+    CheckTest { algorithm: String, is_requested: bool, train: PathBuf, test: PathBuf },
+}
+
+/// Answers a JSON request with `{"files": […]}` or `{"error": "…"}`.
+pub fn answer_files_request(request: &str) -> String {
+    let request = serde_json::from_str::<FilesRequest>(request).map_err(|error| error.to_string());
+    match request.and_then(answer) {
+        Ok(files) => json!({ "files": files }).to_string(),
+        Err(message) => json!({ "error": message }).to_string(),
+    }
+}
+
+fn answer(request: FilesRequest) -> Result<Vec<String>, String> {
+    let mut findings = ChannelFindings::default();
+    let (channel, files) = match request {
+        FilesRequest::List { channel: name, folder } => {
+            // These algorithms have no `allow_skipped`, so the error below replaces the usual one.
+            let channel = Channel { allow_skipped: true, ..Channel::new(&name, &folder) };
+            let paths = channel.list_files(&mut findings).map_err(|error| error.to_string())?;
+            let files = Vec::from_iter(paths.iter().map(|it| channel.source().relative_name(it)));
+            (name, files)
+        }
+        FilesRequest::CheckNumbering { channel, names } => {
+            record_missing_shards(&names, &[], &mut findings);
+            (channel, Vec::new())
+        }
+        FilesRequest::CheckTest { algorithm, is_requested, train, test } => {
+            let train = Channel { allow_skipped: true, ..Channel::new("train", &train) };
+            let test = Channel { allow_skipped: true, ..Channel::new("test", &test) };
+            let result = check_test_channel(&algorithm, is_requested, &train, &test);
+            return result.map(|()| Vec::new()).map_err(|error| error.to_string());
+        }
+    };
+
+    match findings.first_unusable() {
+        Some(problem) => Err(format!(
+            "channel {channel}: {problem}: repair the data, or rename the other files to train \
+             without a missing shard"
+        )),
+        None => Ok(files),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::TestFolder;
+
+    #[test]
+    fn a_table_that_cannot_be_read_is_refused() {
+        let folder = TestFolder::with_files(&[("a.csv", b"1"), ("a.csv.zip", b"1")]);
+        let request = json!({ "list": { "channel": "train", "folder": folder.path("") } });
+        assert!(answer_files_request(&request.to_string()).starts_with(r#"{"files":["a.csv""#));
+
+        folder.write("b.csv.bz2", b"1");
+        let response = answer_files_request(&request.to_string());
+        assert!(response.contains("`b.csv.bz2`: its format cannot be read"), "{response}");
+    }
+}
