@@ -26,7 +26,7 @@ from .database import (
 )
 from .databases import copy_sqlite, is_sqlite
 from .exports import export
-from .table_formats import plain_reading_warning
+from .table_formats import plain_reading_problem
 
 Json = dict[str, Any]
 NON_DATA_FILES = re.compile(r"_.*|(readme|license)(\.md|\.txt)?", re.IGNORECASE)
@@ -59,7 +59,6 @@ def read(
     export_file = db.new_file("txt")
     normalized_csv = db.new_file("csv")
     source_notes = list[str]()
-    table_warning = None
 
     try:
         root = db.folder
@@ -76,9 +75,10 @@ def read(
             raise InputError(
                 f"{format_value(source.name)} is not a database: remove `table` and `query`"
             )
+        elif "format" not in options and (problem := plain_reading_problem(source)):
+            raise InputError(problem)
         else:
             root = source if source.is_dir() else source.parent
-            table_warning = None if "format" in options else plain_reading_warning(source)
 
         parquet_types = read_parquet_types(db, files)
         # Only the table reader can check whether wide integers fit in 64 bits, so DuckDB must not read such files
@@ -107,10 +107,9 @@ def read(
         )
         frame = build_frame(db, parsed_table, rows_sql, parquet_types, options)
         notes = [it.replace(export_file.name, "the database") for it in frame.notes]
-        return replace(frame, notes=[*filter(None, [table_warning]), *source_notes, *notes])
+        return replace(frame, notes=[*source_notes, *notes])
     except InputError as input_error:
-        message = str(input_error).replace(export_file.name, "the database")
-        raise InputError(f"{table_warning} ({message})" if table_warning else message) from None
+        raise InputError(str(input_error).replace(export_file.name, "the database")) from None
     except (duckdb.Error, OSError) as error:
         raise InputError(f"cannot read the table: {format_database_error(error)}") from None
     finally:

@@ -31,8 +31,8 @@ def detect_format(folder: Path) -> str | None:
         return None
 
 
-def plain_reading_warning(source: Path) -> str | None:
-    """Returns a warning if a folder that is read as plain files is a table, or a part of one."""
+def plain_reading_problem(source: Path) -> str | None:
+    """Says why a folder must not be read as plain files, if it is a table or a part of one."""
     if not source.is_dir():
         return None
 
@@ -46,7 +46,8 @@ def plain_reading_warning(source: Path) -> str | None:
             description = "a Delta table" if table_format == "delta" else "an Iceberg table"
             return (
                 f"{format_value(folder.name)} is {description}, whose plain files can hold deleted and "
-                f'outdated rows: read its folder in a flow, with format = "{table_format}"'
+                f'outdated rows: read its folder in a flow, with format = "{table_format}", '
+                'or with format = "files" to get those rows too'
             )
     return None
 

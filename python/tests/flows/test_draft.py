@@ -61,6 +61,21 @@ def run(tmp_path):
     return run
 
 
+def test_only_a_resumed_job_reads_a_delta_table_as_plain_files(tmp_path):
+    delta, model = tmp_path / "orders", tmp_path / "model"
+    (delta / "_delta_log").mkdir(parents=True)
+    model.mkdir()
+    (delta / "a.csv").write_text("x,y\n" + "".join(f"{it},{it % 7}\n" for it in range(60)))
+    settings = DEFAULTS | {"target": "y", "problem": None, "metric": None, "keep": "x"}
+
+    for paths in ({"source": delta}, {"source": delta / "a.csv", "test": delta}):
+        with pytest.raises(InputError, match="is a Delta table"):
+            prepare(prepare_table, settings, 0, paths, model)
+
+    resumed = settings | {"plain_tables": ["source"]}
+    assert prepare(prepare_table, resumed, 0, {"source": delta}, model).report["rows"]["train"]
+
+
 def test_declared_encodings_apply_to_both_tables(run):
     text = "x,y\n" + "".join(f"{it % 7},{'£€'[it % 2]}5\n" for it in range(60))
     data = run(text, text, encodings={"source": "cp1252", "test": "cp1252"})

@@ -324,14 +324,13 @@ def test_iceberg_is_read_from_a_rest_catalog(load, table_in_s3, moto_url, monkey
         server.shutdown()
 
 
-def test_a_table_is_never_read_as_plain_files_in_silence(load, delta, create_iceberg):
+def test_a_table_is_read_as_plain_files_only_on_request(load, delta, create_iceberg):
     write_deltalake(delta, pa.table({"n": [1, 2], "part": ["a", "a"]}), partition_by=["part"])
     iceberg = folder_of(create_iceberg(numbers([1])))
 
-    # These folders could always be read as files, so that still works.
     for folder in (delta, delta / "part=a", iceberg / "data"):
-        frame, _ = load(folder)
-        assert "can hold deleted and outdated rows" in frame.notes[0]
+        with pytest.raises(InputError, match="can hold deleted and outdated rows"):
+            load(folder)
     assert not load(iceberg / "data", format="files")[0].notes
 
     for folder in (iceberg, iceberg.parent):

@@ -277,6 +277,9 @@ def train(job: Job, scratch: Path) -> None:
         for name, channel in job.channels.items()
         if channel.encoding
     }
+    settings["plain_tables"] = [
+        name for name, path in paths.items() if checkpoint.began_with_plain_files(job, path)
+    ]
     saves_model = job.rank == 0 and not settings["draft_only"]
     (scratch / "model").mkdir()
     folder = job.model if saves_model else scratch / "model"

@@ -15,7 +15,7 @@ from ...reading import Database
 from ...reading.sources import files_of
 from ...table import spellings
 from ..job import Job
-from . import LABELS_FILE, documents
+from . import LABELS_FILE, checkpoint, documents
 from .prepared import MEMORY_MIB
 
 FEATURE_SPEC_CHANNEL = "feature_specification"
@@ -71,6 +71,8 @@ class Autopilot:
         self.source = job.channels["train"].folder
         # A flow is a list of data preparation steps. This one has no steps, and only reads the table.
         settings, flow = job.settings, {"target": job.settings["target"], "source": {}}
+        if checkpoint.began_with_plain_files(job, self.source):
+            flow["source"] = {"format": "files"}
         (scratch / "profile").mkdir()
 
         with Database(scratch / "profile", MEMORY_MIB) as db:

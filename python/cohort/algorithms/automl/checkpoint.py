@@ -5,6 +5,7 @@ from pathlib import Path
 
 import numpy
 
+from ...reading.table_formats import plain_reading_problem
 from ..job import Job
 from .ensemble import pack_arrays, unpack_arrays
 from .search import Candidate, FitResult, Search
@@ -61,6 +62,11 @@ def needs_whole_table(job: Job) -> bool:
         state = json.loads(str(arrays["state"]))
     has_same_settings = state["identity"].endswith(f" {describe_settings(job)}")
     return bool(has_same_settings and state["candidates"] and not state.get("may_sample"))
+
+
+def began_with_plain_files(job: Job, folder: Path) -> bool:
+    """Returns whether a stopped job has read a Delta or Iceberg folder, which it must not be refused now."""
+    return (job.checkpoints / CHECKPOINT_FILE).exists() and bool(plain_reading_problem(folder))
 
 
 def restore(folder: Path, search: Search, identity: str) -> float:

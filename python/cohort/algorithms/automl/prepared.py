@@ -29,6 +29,8 @@ from ...flows.settings import Settings
 from ...flows.table import FlowTable
 from ...reading import Column, Database, Frame, zones
 from ...reading.database import NUMERIC_TYPES
+from ...reading.exports import source_kind
+from ...reading.table_formats import plain_reading_problem
 from . import sampling, separate_test, typical_row
 from . import target as targets
 from .draft import FlowDrafter, format_flow
@@ -85,14 +87,22 @@ def prepare(
 
     `paths` locates the flow's tables and the optional `test` table. `prepare_fn` is the tabular or the forecasting
     implementation. `settings["encodings"]`, if present, has the declared encodings of those tables.
+    `settings["plain_tables"]` names those whose format defaults to `files`.
     """
     encodings = {name: {"encoding": it} for name, it in settings.get("encodings", {}).items()}
+    plain_tables = settings.get("plain_tables", ())
+    is_test_checked = "test" in paths and "test" not in plain_tables
+    if is_test_checked and (problem := plain_reading_problem(paths["test"])):
+        raise InputError(f"the test table: {problem}, and test on the flow's output")
+
     if not settings["flow"]:
         if not settings["target"]:
             raise InputError(
                 "the hyperparameter `target` is missing: specify the column to predict"
             )
         source = {"uri": settings["source"] or "table.csv"} | encodings.get("source", {})
+        if SOURCE in plain_tables:
+            source["format"] = "files"
         flow = {"target": settings["target"], "seed": seed % 2**32, "source": source}
         return prepare_fn(settings, paths, folder, flow, False, [])
 
@@ -113,6 +123,8 @@ def prepare(
     }.items():
         if table_settings:
             table_settings.update(encodings.get(name, {}))
+            if name in plain_tables and source_kind(paths[name], table_settings) == "files":
+                table_settings["format"] = "files"
 
     flow["target"] = settings["target"] or flow.get("target")
     if not flow["target"]:
