@@ -7,6 +7,7 @@ outlast a notice, so the loop also saves before a step that a validation may fol
 
 import copy
 import functools
+import gc
 import os
 import sys
 import time
@@ -42,19 +43,22 @@ def resume(
     every_seconds: float | None = None,
     eval_steps: int | None = None,
     folder: str | os.PathLike[str] = "checkpoints",
+    allow_partial: bool = False,
 ) -> ResumePoint:
     """Restores what `accelerator` has prepared, and from now on saves it when due and at a notice.
 
     The next pass over the training `loader` starts with the first batch that is not trained yet. `state` names
     further objects to keep: dicts, or objects with `state_dict` and `load_state_dict`. `eval_steps` is the number of
-    steps between validations, if the script validates within an epoch.
+    steps between validations, if the script validates within an epoch. With `allow_partial`, the checkpoint may have
+    tensors that the models and optimizers lack.
     """
     eval_steps = None if eval_steps is None else require_int("eval_steps", eval_steps)
-    _check_supported(accelerator, loader, state or {})
+    _check_supported(accelerator, loader)
     _check_process_count(accelerator, folder)
 
     loop = _Loop(accelerator, loader, state or {}, every_steps, every_seconds, eval_steps, folder)
-    resume_point = loop.restore()
+    resume_point = loop.restore(allow_partial)
+    _check_scheduler(accelerator, state or {}, is_new_run=resume_point.step == 0)
     loop.install_hooks()
     return resume_point
 
@@ -97,8 +101,8 @@ class _Loop:
         self._saved_at = time.monotonic()
         self._save_seconds = 0.0
 
-    def restore(self) -> ResumePoint:
-        self._step = self._saved_step = self._checkpointer.load()
+    def restore(self, allow_partial: bool) -> ResumePoint:
+        self._step = self._saved_step = self._checkpointer.load(allow_partial=allow_partial)
         if self._saved:
             self._check_settings(self._saved["settings"], "in the checkpoint", "restore the script")
             self._epoch = self._saved["epoch"]
@@ -352,7 +356,7 @@ def _settings(accelerator: Any, loader: Any) -> dict[str, object]:
     }
 
 
-def _check_supported(accelerator: Any, loader: Any, state: Mapping[str, Any]) -> None:
+def _check_supported(accelerator: Any, loader: Any) -> None:
     if _Loop.is_installed:
         raise_usage_error("resume() is called twice; expected one training loop in a run")
 
@@ -375,15 +379,26 @@ def _check_supported(accelerator: Any, loader: Any, state: Mapping[str, Any]) ->
         raise_usage_error(
             "resume() needs the same steps in all processes; remove even_batches=False"
         )
+    if accelerator._save_model_state_pre_hook:
+        _warn("the hooks of save_state() are not called; pass what they add to resume() as `state`")
 
+
+def _check_scheduler(accelerator: Any, state: Mapping[str, Any], is_new_run: bool) -> None:
+    """Refuses a scheduler that would start over after a restart."""
     # PyTorch's schedulers add this key.
     is_scheduled = any("initial_lr" in it.param_groups[0] for it in accelerator._optimizers)
     kept_objects = [*accelerator._custom_objects, *state.values()]
     has_scheduler = accelerator._schedulers or any(hasattr(it, "optimizer") for it in kept_objects)
-    if is_scheduled and not has_scheduler:
-        _warn("the scheduler is not saved; prepare it, or pass it to resume() in `state`")
-    if accelerator._save_model_state_pre_hook:
-        _warn("the hooks of save_state() are not called; pass what they add to resume() as `state`")
+    if not is_scheduled or has_scheduler:
+        return
+
+    # A script that computes the rate from the step may add the key too, and has no scheduler to pass. Neither can
+    # a scheduler be added to an existing checkpoint.
+    problem = "the scheduler is not saved; prepare it, or pass it to resume() in `state`"
+    scheduler_class = torch.optim.lr_scheduler.LRScheduler
+    if is_new_run and any(issubclass(type(it), scheduler_class) for it in gc.get_objects()):
+        raise_usage_error(problem)
+    _warn(problem)
 
 
 def _check_process_count(accelerator: Any, folder: str | os.PathLike[str]) -> None:

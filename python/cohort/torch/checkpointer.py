@@ -63,10 +63,13 @@ class Checkpointer:
         self._has_warned = False
         self._is_first_call = True
 
-    def load(self) -> int:
-        """Restores the newest checkpoint, and returns its step. Returns 0 if there is none."""
+    def load(self, *, allow_partial: bool = False) -> int:
+        """Restores the newest checkpoint, and returns its step. Returns 0 if there is none.
+
+        With `allow_partial`, the checkpoint may have tensors that the model, the optimizer or `state` lacks.
+        """
         self._is_first_call = False
-        reader = StorageReader(self._folder)
+        reader = StorageReader(self._folder, allow_partial=allow_partial)
         if reader.step is None:
             return 0
 
@@ -96,7 +99,9 @@ class Checkpointer:
                     optim_state_dict=saved["optimizer"],
                 )
 
-        for name, value in saved["state"].items():
+        own_state = own.get("state", {}) if own else {}
+        for name, shared_value in saved["state"].items():
+            value = own_state.get(name, shared_value)
             _set_state(self._state[name], _deserialize(value) if type(value) is bytes else value)
         if own:
             self._restore_rank(own)
@@ -178,6 +183,10 @@ class Checkpointer:
             layout != self._layout, checksum, -checksum
         )
         if highest != -negated_lowest:
+            # DCP keeps only one rank's copy of a shared key.
+            own["state"] = {name: it for name, it in state["state"].items() if type(it) is bytes}
+            state["ranks"] = {str(notices.rank()): _serialize(own)}
+            planner.set_up_planner(state)
             self._warn_of_unequal_state()
 
         if self._plan and not has_changed:
@@ -193,7 +202,7 @@ class Checkpointer:
         if not self._has_warned and notices.rank() == 0:
             print(
                 f"warning: the Checkpointer's state ({', '.join(self._state)}) differs between the ranks, "
-                "but only one rank's is saved; move what differs to rank_state",
+                "so with another number of ranks, all would get one rank's; move what differs to rank_state",
                 file=sys.stderr,
                 flush=True,
             )

@@ -331,11 +331,15 @@ class StorageReader(dcp.StorageReader):  # type: ignore[misc, unused-ignore]
 
     `step` is the checkpoint's step, or None if there is no checkpoint. Outside a cluster, this reads the files that
     `StorageWriter` wrote under `folder`. `source` is "memory", "store", "folder" or None. If the script saves to memory,
-    all ranks must create their first reader together.
+    all ranks must create their first reader together. Without `allow_partial`, a top-level key such as `model` must be
+    loaded whole or not at all.
     """
 
-    def __init__(self, folder: str | os.PathLike[str] = "checkpoints") -> None:
+    def __init__(
+        self, folder: str | os.PathLike[str] = "checkpoints", *, allow_partial: bool = False
+    ) -> None:
         _install_excepthook()
+        self._allow_partial = allow_partial
         self.step: int | None = None
         self._metadata = dcp.Metadata({})
         self._pieces: dict[str, TensorSlice] = {}
@@ -413,13 +417,12 @@ class StorageReader(dcp.StorageReader):  # type: ignore[misc, unused-ignore]
                 "all ranks; save with wait=True before loading in the same run"
             )
 
-        # Warn, because PyTorch silently accepts a model with fewer layers or an optimizer without moments.
-        if names := _unloaded_tensors(self._metadata, plans):
-            print(
-                f"warning: the checkpoint of step {self.step} has tensors that are not loaded, "
-                f"because the state lacks them: `{names[0]}`, {len(names)} in all",
-                file=sys.stderr,
-                flush=True,
+        # PyTorch silently accepts a model with fewer layers or an optimizer without moments.
+        if not self._allow_partial and (names := _unloaded_tensors(self._metadata, plans)):
+            raise CheckpointError(
+                f"the checkpoint of step {self.step} has tensors that would not be loaded, "
+                f"because the state lacks them: `{names[0]}`, {len(names)} in all; restore the model, "
+                "build the state with get_state_dict(), or pass allow_partial=True to go without them"
             )
         return plans
 

@@ -101,6 +101,7 @@ for name, options, eval_steps, crash_step, min_seconds, saved_step in [
 expect_refusal("called twice", train, {"every_steps": 1})
 expect_refusal("the loader's length is 6, but was 5", start, "shuffled", {"batches": 6})
 expect_refusal("the loader has 2 batches", start, "stream", {"is_stream": True, "batches": 2})
+expect_refusal("the scheduler is not saved", start, "unprepared", {"prepares_scheduler": False})
 with contextlib.redirect_stderr(io.StringIO()) as warnings:
     start("shuffled", {"noise": 0.2})
 assert "the batch after step 8 differs" in warnings.getvalue(), warnings.getvalue()

@@ -52,6 +52,7 @@ def train(
     is_stream=False,
     loader_options=None,
     config=None,
+    prepares_scheduler=True,
 ):
     """Returns the first step and a digest of the result. Without `resume_options`, Cohort is not involved."""
     accelerator = Accelerator(
@@ -69,9 +70,9 @@ def train(
     model[0].bias.requires_grad_(False)
     optimizer = torch.optim.AdamW(model.parameters(), 0.05)
     scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 5, 0.7)
-    model, optimizer, scheduler, loader, validation = accelerator.prepare(
-        model, optimizer, scheduler, loader, validation
-    )
+    model, optimizer, loader, validation = accelerator.prepare(model, optimizer, loader, validation)
+    if prepares_scheduler:
+        scheduler = accelerator.prepare(scheduler)
     set_seed(2, device_specific=True)
 
     log = {"history": []}

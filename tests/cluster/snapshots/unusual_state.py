@@ -4,6 +4,7 @@ import itertools
 import random
 import signal
 import unittest
+from unittest import mock
 
 import torch
 import torch.distributed.checkpoint as dcp
@@ -11,6 +12,8 @@ from torch import nn
 from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
 
 import cohort.torch
+from cohort.torch import notices
+from cohort.torch.checkpointer import _serialize
 from cohort.torch.snapshots import SnapshotId, complete_snapshots
 
 check = unittest.TestCase()
@@ -94,6 +97,40 @@ def dcp_recipe_resumes_unused_parameters():
         resumed.checkpointer("recipe").load()
 
 
+def fewer_layers_are_loaded_only_on_request():
+    def checkpointer(layers):
+        model = nn.Sequential(*(nn.Linear(3, 3) for _ in range(layers)))
+        return cohort.torch.Checkpointer(model, folder="layers")
+
+    checkpointer(2).save(1)
+    with check.assertRaisesRegex(dcp.CheckpointException, "the state lacks them"):
+        checkpointer(1).load()
+    assert checkpointer(1).load(allow_partial=True) == 1
+
+
+def a_rank_gets_back_its_own_differing_state():
+    # The collective reports that the ranks' checksums differ, and DCP keeps the other rank's copy.
+    save = dcp.save
+
+    def save_other_copy(state, **options):
+        return save(state | {"state": {"best": _serialize({"loss": 9})}}, **options)
+
+    def checkpointer(best):
+        return cohort.torch.Checkpointer(nn.Linear(3, 3), state={"best": best}, folder="own")
+
+    def largest(*values):
+        return [True, 1, 0] if len(values) == 3 else list(values)
+
+    with (
+        mock.patch.object(notices, "largest", largest),
+        mock.patch.object(dcp, "save", save_other_copy),
+    ):
+        checkpointer({"loss": 2}).save(1)
+    restored = {}
+    checkpointer(restored).load()
+    assert restored == {"loss": 2}
+
+
 def only_whole_snapshots_are_candidates():
     snapshots = [SnapshotId(*it, 2) for it in itertools.product([1, 2], [4, 8], [0, 1])]
     shards = [snapshot.shard(index) for snapshot in snapshots for index in range(2)]
@@ -128,5 +165,7 @@ def sigterm_is_a_notice():
 
 checkpointer_resumes_exactly()
 dcp_recipe_resumes_unused_parameters()
+fewer_layers_are_loaded_only_on_request()
+a_rank_gets_back_its_own_differing_state()
 only_whole_snapshots_are_candidates()
 sigterm_is_a_notice()
