@@ -88,6 +88,7 @@ pub fn task_store_keys(task: &TaskId, assignment: &Assignment) -> Vec<(String, b
         Assignment::Train(train) => {
             let job = &train.spec.name;
             folders.extend([(keys::checkpoints(job), true), (keys::models(job), true)]);
+            folders.push((format!("jobs/{job}/inputs"), true));
             if train.spec.tokenizer_path().is_some() {
                 folders.push((format!("jobs/{job}/tokenizer"), true));
             }

@@ -60,7 +60,7 @@ fn projects_cannot_read_backups_or_the_data_of_a_removed_project() {
 
     // A backup is protected even if it was taken before roles were enabled.
     run_cli(&format!("backup {data}/monday")).expect_code(0);
-    run_cli("roles on").expect_code(0);
+    run_cli("roles on --strict=false").expect_code(0);
     for location in [format!("{data}/monday/store"), data.to_string()] {
         assert_stderr_contains(
             &create_trigger("vision", "closed", &location).expect_code(EXIT_DENIED),
@@ -75,7 +75,7 @@ fn projects_cannot_read_backups_or_the_data_of_a_removed_project() {
     fs::create_dir_all(folder.join("c/store/buckets/unclaimed")).expect("a bucket");
     create_trigger("default", "open", "s3://unclaimed/in/").expect_code(0);
     run_cli("roles on --strict").expect_code(0);
-    assert_eq!(run_cli("roles on").expect_code(0).last_json()["strict"], true);
+    assert_eq!(run_cli("roles on --strict=false").expect_code(0).last_json()["strict"], true);
     create_trigger("default", "strict", "s3://unclaimed/in/").expect_code(EXIT_DENIED);
     run_cli("project set default --bucket unclaimed").expect_code(0);
     create_trigger("default", "strict", "s3://unclaimed/in/").expect_code(0);
@@ -173,7 +173,9 @@ fn uris_follow_a_manually_moved_store_but_not_a_misconfigured_one() {
             [recorded_rows_uri(dir, "live"), recorded_rows_uri(dir, "archived")],
             [rows_uri(dir), rows_uri(dir)]
         );
-        for args in ["user add ada --administrator", "roles on"].iter().filter(|_| dir == "second")
+        for args in ["user add ada --administrator", "roles on --strict=false"]
+            .iter()
+            .filter(|_| dir == "second")
         {
             run_cli(dir, args).expect_code(0);
         }

@@ -94,7 +94,7 @@ fn two_workers_upload_shards_to_an_encrypted_bucket_with_access_control() {
         let key = invoke_cli_ok(&dir, &format!("--json key create --user {name}")).last_json();
         login(&dir, home, &key["key"]).expect_code(0);
     }
-    invoke_cli_ok(&dir, "roles on");
+    invoke_cli_ok(&dir, "roles on --strict=false");
 
     let options = "--project vision --ranks 2 --keep 1 --keep-best x:min";
     run_detached(&dir, options, &["python3", "-c", PLAIN_PYTHON_SCRIPT, "shards"]);

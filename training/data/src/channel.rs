@@ -105,7 +105,7 @@ impl<'a> Channel<'a> {
 
     /// Returns the channel's path, labelled with its name for error messages.
     pub fn source(&self) -> DataSource<'a> {
-        DataSource::channel(self.name, self.path)
+        DataSource::channel(self.name, self.path).with_content_type(self.content_type)
     }
 
     /// Lists the channel's data files in name order, and records skipped files in `findings`. The

@@ -16,6 +16,7 @@ pub mod check;
 mod checkpoints;
 mod data_plane;
 mod device;
+mod earlier_files;
 mod error;
 mod parallel;
 mod rank;

@@ -22,6 +22,7 @@ use store::Store;
 
 use crate::channels::{ChannelOpener, KeptFiles, KeptTokenizer, SharedPreparation};
 use crate::data_plane::tcp_options;
+use crate::earlier_files::open_matching_task;
 use crate::error::TrainError;
 use crate::recovery::member::{GangMember, final_flight_log};
 use crate::recovery::membership::Membership;
@@ -252,7 +253,8 @@ fn open_task(
 
     let kept_tokenizer = KeptTokenizer::fetch(&assignment.spec, store)?;
     let spec = kept_tokenizer.as_ref().map_or(&assignment.spec, |kept| &kept.spec);
-    let mut task = ChannelOpener { spec, ..opener }.open_task(channels)?;
+    let opener = ChannelOpener { spec, ..opener };
+    let mut task = open_matching_task(&opener, channels, store, assignment.restore.as_ref())?;
 
     // Only at step 0 are the files certain to be those that the checkpoints will fit.
     let keeps_inputs = assignment.restore.is_none() && assignment.rank.0 == 0 && !assignment.spare;

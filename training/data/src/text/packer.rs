@@ -2,7 +2,7 @@
 //! machine, and is written atomically.
 
 use std::fs::File;
-use std::io::{self, BufWriter, Seek, SeekFrom, Write};
+use std::io::{self, BufWriter, Write};
 use std::path::{Path, PathBuf};
 
 use api_job::data_report::ChannelReport;
@@ -172,12 +172,9 @@ fn pack_with_layout(
 
     header.token_count = token_count;
     header.digest = digest;
-    let rewrite_header = |mut out: BufWriter<&File>| -> io::Result<()> {
-        out.seek(SeekFrom::Start(0))?;
-        out.write_all(&header.encode())?;
-        out.flush()
-    };
-    rewrite_header(out)
+    out.into_inner()
+        .map_err(io::IntoInnerError::into_error)
+        .and_then(|_| header.complete_file(&temp_file.path))
         .and_then(|()| temp_file.commit(&output))
         .map_err(|e| target.unwritable(&e))?;
 
