@@ -41,6 +41,13 @@ pub struct CreateMonitorArgs {
     /// that the model has not seen.
     #[arg(long, value_name = "URI")]
     pub baseline: String,
+    /// The encoding of the baseline, such as cp1252 [default: UTF-8].
+    #[arg(long, value_name = "NAME")]
+    pub encoding: Option<String>,
+    /// Whether the baseline has a header row. Needed if all its cells are strings, and none is the
+    /// name of a known column.
+    #[arg(long, value_parser = ["yes", "no"])]
+    pub header: Option<String>,
     /// For data: split the baseline among N processes, on different hosts if possible. More than
     /// one needs Java [default: 1].
     #[arg(long, value_name = "N")]
@@ -142,6 +149,9 @@ pub fn build_request(
         &args.columns,
         problem.map(|it| it.1),
     )?;
+    for (name, value) in [("dataset_encoding", &args.encoding), ("dataset_header", &args.header)] {
+        baseline.command.environment.extend(value.clone().map(|value| (name.to_owned(), value)));
+    }
     let ranks = args.ranks.unwrap_or(NonZeroU32::MIN);
     if ranks.get() > 1 && subject != MonitorSubject::Data {
         return Err(RequestError::usage(

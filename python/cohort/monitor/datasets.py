@@ -36,6 +36,8 @@ TIME_TYPES = ("date", "timestamp")
 CLEAN_PREFIX = "\0clean "
 # Rows sampled to inspect the contents, such as whether a text column holds dates.
 SNIFF_ROWS = 1000
+# Ends the table reader's note on a header that could as well be a record.
+GUESSED_HEADER_NOTE = "is treated as the header, although all cells are strings"
 
 
 @dataclass(frozen=True)
@@ -60,7 +62,8 @@ def format_of(job: Job, files: Sequence[Path]) -> DatasetFormat:
         raise InputError(f"dataset_format is {actual}: expected, for example, {expected}") from None
 
     outputs_first = options.get("output_columns_position") != "END"
-    return DatasetFormat(kind or detect_capture(files), options.get("header"), outputs_first)
+    header = options.get("header", {"yes": True, "no": False}.get(job.get("dataset_header") or ""))
+    return DatasetFormat(kind or detect_capture(files), header, outputs_first)
 
 
 def detect_capture(files: Sequence[Path]) -> str:
@@ -146,6 +149,8 @@ def read(job: Job, source: Path, data_format: DatasetFormat, **options: Any) -> 
 
     header_option = {"header": data_format.header} if data_format.header is not None else {}
     options = {"is_lenient": True, "ragged": "skip", **header_option, **options}
+    if encoding := job.get("dataset_encoding"):
+        options["encoding"] = encoding
     clean_file = db.new_file("csv")
     if is_plain_parquet(files, source, options.get("like")):
         # Parquet files are machine-written, so do not merge category spellings.
@@ -169,6 +174,14 @@ def read(job: Job, source: Path, data_format: DatasetFormat, **options: Any) -> 
         payloads.is_nested(it) for row in db.rows(db.first(table, SNIFF_ROWS)) for it in row
     ):
         return read_nested(job, files, options)
+
+    # The reader does not guess if the first row has one of `names`.
+    is_guessed = any(note.endswith(GUESSED_HEADER_NOTE) for note in result.notes)
+    if is_guessed and "names" in options and table.rows:
+        raise InputError(
+            f"{format_value(source.name)} has only strings, so its first row could be a record or a "
+            "header: add --header yes or --header no, or set `header` in dataset_format"
+        )
 
     for note in result.notes:
         job.note(note)

@@ -129,7 +129,7 @@ def test_times_and_ids_do_not_drift(work, form):
         ]
         return work.csv({"day": days, "id": [f"u{number}x{it}" for it in range(300)]})
 
-    result = work.run(analyzer, month_csv(2), baseline_dataset=month_csv(1))
+    result = work.run(analyzer, month_csv(2), baseline_dataset=month_csv(1), dataset_header="yes")
     assert result.violations() == set()
     # Plain files carry no capture time to compare the dates with, so later dates cause only a warning.
     assert [it["name"] for it in result["summary"]["warnings"]] == ["day"]
@@ -299,11 +299,23 @@ def test_names_and_values_cannot_inject_sql_or_html(work):
     names = ['a"); DROP TABLE counts; --', "<script>alert(1)</script>", "A", "a", "{x}'"]
     old = work.csv({name: [name, "b\nc"] * 20 for name in names})
     new = work.csv({name: ['"><img src=x>'] * 40 for name in names})
-    result = work.run(analyzer, new, baseline_dataset=old)
+    result = work.run(analyzer, new, baseline_dataset=old, dataset_header="yes")
     assert list(result.features()) == names and len(result.violations()) == 10
 
     page = (result.folder / "report.html").read_text()
     assert "<script" not in page and "<img" not in page and "&lt;script&gt;" in page
+
+
+def test_a_table_of_strings_needs_a_known_name_or_its_header_setting(work):
+    source = work.file("town,plan\nKöln,basic\nBonn,plus\n".encode("cp1252"), "csv")
+
+    def run(**settings):
+        return work.run(analyzer, source, dataset_encoding="cp1252", **settings)
+
+    assert "--header yes" in run().message
+    assert list(run(dataset_header="yes").features()) == ["town", "plan"]
+    assert list(run(dataset_header="no").features()) == ["_c0", "_c1"]
+    assert list(run(label="plan").features()) == ["town"]
 
 
 @pytest.mark.parametrize(

@@ -135,6 +135,29 @@ pub struct TransformStatus {
     pub ended_ms: Option<u64>,
 }
 
+/// Returns whether the names of the data and the output show that a join cannot write that output.
+/// If they leave it open, the transform checks its files when it starts.
+fn join_changes_format(batch: &BatchConfig) -> bool {
+    let is_json = |uri: &str| match uri.rsplit_once('.')?.1 {
+        "csv" | "tsv" | "xlsx" | "parquet" => Some(false),
+        "json" | "jsonl" | "ndjson" => Some(true),
+        _ => None,
+    };
+    let data = batch.data.trim_end_matches(".gz").trim_end_matches(".zst");
+    let is_data_json = match &batch.content_type {
+        Some(name) if name.contains("json") => Some(true),
+        Some(name) => name.contains("csv").then_some(false),
+        None => is_json(data),
+    };
+    // Other extensions of the output promise no format.
+    let names_format =
+        [".csv", ".json", ".jsonl", ".ndjson"].iter().any(|it| batch.output.ends_with(it));
+    batch.joins_input
+        && !batch.is_verbatim
+        && names_format
+        && is_data_json.is_some_and(|it| Some(it) != is_json(&batch.output))
+}
+
 impl TransformSpec {
     /// Validates everything that does not depend on the model or the data.
     ///
@@ -182,6 +205,7 @@ impl TransformSpec {
             (instances.min() > instances.max(), TransformSpecError::EmptyInstanceRange),
             (timeout.is_some_and(|it| it.0.is_zero()), TransformSpecError::ZeroTimeout),
             (is_binary && self.batch.has_filters(), TransformSpecError::FiltersOnBinaryData),
+            (join_changes_format(&self.batch), TransformSpecError::JoinChangesFormat),
             (
                 !content_types.into_iter().all(is_printable_ascii),
                 TransformSpecError::NonAsciiContentType,
@@ -481,5 +505,26 @@ impl TransformStatus {
         self.warning.clone_from(&command_status.warning);
         self.started_ms = command_status.started_ms;
         self.ended_ms = command_status.ended_ms.filter(|_| command_status.phase.is_terminal());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_join_into_another_format_is_refused_at_submission() {
+        for (data, output, is_refused) in [
+            ("a.csv.gz", "b.jsonl", true),
+            ("a.jsonl", "b.csv", true),
+            ("a.parquet", "b.csv", false),
+            ("a.csv", "b.out", false),
+            ("parts/", "b.jsonl", false),
+        ] {
+            let (data, output) = (format!("s3://b/{data}"), format!("s3://b/{output}"));
+            let batch = BatchConfig { data, output, joins_input: true, ..BatchConfig::default() };
+            let result = TransformSpec { batch, ..TransformSpec::default() }.validate();
+            assert_eq!(result == Err(TransformSpecError::JoinChangesFormat), is_refused);
+        }
     }
 }

@@ -74,6 +74,10 @@ pub(crate) fn read(
     notes.for_each(|note| collector.findings.note(note));
 
     let plan = &*plan;
+    // The reader does not guess if the first row has the label's or another listed column's name.
+    let is_header_in_doubt = schema.is_none()
+        && plan.is_training()
+        && table.notes.iter().any(|note| note.ends_with("although all cells are strings"));
     for name in names.into_iter().filter(|name| table.parts.iter().all(|it| it.name != *name)) {
         collector.findings.record_skipped_file("holds no rows", name);
     }
@@ -92,6 +96,15 @@ pub(crate) fn read(
             parse_in_parallel(blocks, plan, collector, |it| parser.parse(it, plan))
         })?;
         collector.is_layout_tentative = false;
+        // A file without further rows is empty either way.
+        if is_header_in_doubt && part.is_header_guessed && collector.rows_seen > rows_before {
+            return Err(format!(
+                "{}: all cells are strings, so its first row could be a record or a header: add \
+                 `; header=present` or `; header=absent` to the channel's content type, or name \
+                 the label column",
+                part.name
+            ));
+        }
         collector.finish_file(rows_before);
     }
     Ok(())

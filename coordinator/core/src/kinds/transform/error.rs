@@ -48,6 +48,11 @@ pub enum TransformSpecError {
     /// Filters or joins are applied to binary records.
     #[error("filters and joins need CSV or JSON")]
     FiltersOnBinaryData,
+    /// A join keeps the format of its input, but the output's extension promises another.
+    #[error(
+        "`--join` keeps the format of the data, but the output's name promises another: give both the same format, .csv or .jsonl"
+    )]
+    JoinChangesFormat,
     /// A content type is not printable ASCII.
     #[error("a content type must consist of ASCII characters")]
     NonAsciiContentType,
