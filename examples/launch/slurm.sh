@@ -12,7 +12,8 @@
 #
 # A later Slurm job with the same store and name continues the run. The AWS_* variables give access to S3.
 # The changes to an image cannot be kept on a shared folder. They go to the node's COHORT_OVERLAY_DIR, TMPDIR or /var/tmp.
-# COHORT_PLAINTEXT_DATA=true turns off the encryption between ranks, which a job file on several GPUs needs.
+# COHORT_PLAINTEXT_DATA=true turns off the encryption between ranks, which a program on several nodes needs,
+# as does a job file on several GPUs.
 #SBATCH --nodes=2
 #SBATCH --ntasks-per-node=1
 #SBATCH --requeue
