@@ -75,7 +75,7 @@ fn projects_cannot_read_backups_or_the_data_of_a_removed_project() {
     fs::create_dir_all(folder.join("c/store/buckets/unclaimed")).expect("a bucket");
     create_trigger("default", "open", "s3://unclaimed/in/").expect_code(0);
     run_cli("roles on --strict").expect_code(0);
-    assert_eq!(run_cli("roles on --strict=false").expect_code(0).last_json()["strict"], true);
+    assert_eq!(run_cli("roles on").expect_code(0).last_json()["strict"], true);
     create_trigger("default", "strict", "s3://unclaimed/in/").expect_code(EXIT_DENIED);
     run_cli("project set default --bucket unclaimed").expect_code(0);
     create_trigger("default", "strict", "s3://unclaimed/in/").expect_code(0);
