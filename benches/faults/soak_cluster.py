@@ -154,7 +154,7 @@ class SoakCluster(Cluster):
         self.ask(f"project add {PROJECT} --folder {self.data}", user="admin")
         self.ask("user add ada --administrator", user="admin")
         for user in USERS:
-            self.ask(f"user add {user} --role {PROJECT}=member", user="admin")
+            self.ask(f"user add {user} --role {PROJECT}=member --without-roles", user="admin")
             self.keys[user] = self.ask(f"key create soak --user {user}", user="admin")[-1]["key"]
 
         self.ask("roles on --strict=false", user="admin")

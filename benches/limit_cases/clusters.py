@@ -277,7 +277,7 @@ def check_role_limit(cluster: LimitsCluster, limit: int) -> None:
 
 def create_user_key(cluster: LimitsCluster, number: int) -> None:
     if number == 0:
-        cluster.cli("user add ann")
+        cluster.cli("user add ann --without-roles")
     cluster.cli("key create --user ann")
 
 

@@ -164,7 +164,7 @@ check_limit("15 minutes", check_sign_in_expiry, config=openid_config())
 
 
 def create_key_in_console(cluster: LimitsCluster, seconds: int) -> None:
-    cluster.cli("user add", user := cluster.name(), "--role=default=member")
+    cluster.cli("user add", user := cluster.name(), "--role=default=member", "--without-roles")
     user_key = cluster.json("key create --expires=365d --user", user)["key"]
     cluster.cli("user add", cluster.name(), "--administrator")
     cluster.cli("roles on --strict=false")

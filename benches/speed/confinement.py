@@ -93,7 +93,7 @@ def running_cluster(binary: str, folder: pathlib.Path, roles: str) -> Iterator[T
     with cluster.up("--slots=3", stderr=subprocess.DEVNULL, cwd=None):
         if roles != "off":
             cluster.events("user add ada --administrator")
-            cluster.events("user add ann --role default=member")
+            cluster.events("user add ann --role default=member --without-roles")
             key = cluster.events("key create --user ann")[-1]["key"]
             cluster.endpoint += ["-H", f"Authorization: Bearer {key}"]
             cluster.events(f"project set default --folder {cluster.folder}")

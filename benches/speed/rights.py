@@ -32,7 +32,7 @@ def serve_endpoint(binary: str, folder: pathlib.Path, has_roles: bool) -> Iterat
         wrk_arguments = [cluster.run_json("deploy", "line")["url"]]
         if has_roles:
             cluster.run_json("user", "add", "ada", "--administrator")
-            cluster.run_json("user", "add", "ann", "--role", "default=member")
+            cluster.run_json("user", "add", "ann", "--role", "default=member", "--without-roles")
             # With this rate limit, every request is counted but none is rejected.
             key = cluster.run_json("key", "create", "--user", "ann", "--rate", "1000000")["key"]
             cluster.run_json("roles", "on", "--strict=false")

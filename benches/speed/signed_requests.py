@@ -75,7 +75,7 @@ def create_caller(cluster: Cluster, has_roles: bool) -> Caller:
         return Caller(url, env["AWS_ACCESS_KEY_ID"], env["AWS_SECRET_ACCESS_KEY"], token)
 
     cluster.run_json("user", "add", "ada", "--administrator")
-    cluster.run_json("user", "add", "ann", "--role", "default=member")
+    cluster.run_json("user", "add", "ann", "--role", "default=member", "--without-roles")
     key = cluster.run_json("key", "create", "--user", "ann")["key"]
     cluster.run_json("roles", "on", "--strict=false")
 

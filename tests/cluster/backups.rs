@@ -58,7 +58,7 @@ fn backups_are_incremental_and_retain_files_until_they_expire() {
         "run --name planted --env WORD=planted-word true",
         "project add vision",
         "user add ada --administrator",
-        "user add ann --role default=member",
+        "user add ann --role default=member --without-roles",
         "roles on --strict=false",
     ] {
         run_ok(args);

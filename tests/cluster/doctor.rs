@@ -70,7 +70,7 @@ fn doctor_checks_every_host_and_detects_a_mismatched_store() {
     assert_eq!(leftover_probes, 0, "objects of the tests are left");
 
     // A non-admin member sees no more about the hosts than `cluster workers` shows.
-    invoke_cli(&config, &["user", "add", "ann"]).expect_code(0);
+    invoke_cli(&config, &["user", "add", "ann", "--without-roles"]).expect_code(0);
     let key =
         invoke_cli_json(&config, &["key", "create", "--user", "ann"]).expect_code(0).last_json();
     let mut member_command = build_cli_command(&config, &["--json", "doctor"]);

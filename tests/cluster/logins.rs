@@ -40,7 +40,7 @@ fn enable_roles(config: &Path) -> String {
     for line in [
         "project add vision",
         "user add --administrator ada",
-        "user add ann --role vision=member --administrator false",
+        "user add ann --role vision=member --administrator false --without-roles",
         "roles on --strict=false",
     ] {
         invoke_cli_ok(config, line);

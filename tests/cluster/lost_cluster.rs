@@ -433,7 +433,7 @@ fn only_an_administrator_adopts_a_run() {
     invoke_cli_ok(&dir, "project add vision");
     let users = [
         ("ada", "--administrator"),
-        ("ann", "--role vision=member"),
+        ("ann", "--role vision=member --without-roles"),
         ("eve", "--role default=member"),
     ];
     let [ada, ann, eve] = users.map(|(user, role)| {

@@ -341,7 +341,7 @@ fn every_command_supports_every_model_kind_with_roles_on_s3() {
     for (name, user, role) in
         [("ann", &ann, "ours=member"), ("bob", &bob, "ours=viewer"), ("eve", &eve, "theirs=member")]
     {
-        admin.run_ok(&format!("user add {name} --role {role}"));
+        admin.run_ok(&format!("user add {name} --role {role} --without-roles"));
         let key = admin.run_ok(&format!("--json key create --user {name}")).last_json();
         login(&admin.cluster_dir, &user.cluster_dir, &key["key"]).expect_code(0);
     }

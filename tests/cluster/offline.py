@@ -103,7 +103,7 @@ def check_bucket_notices() -> None:
         (local_bucket.parent / "salaries").mkdir()
         cluster.ask("project", "add", "staff", "--bucket=salaries")
         cluster.ask("user", "add", "ada", "--administrator")
-        cluster.ask("user", "add", "ann", "--role=default=member")
+        cluster.ask("user", "add", "ann", "--role=default=member", "--without-roles")
         key = re.search(r"key-\w+\.\S+", cluster.ask("key", "create", "--user=ann"))
         assert key
         cluster.ask("roles", "on", "--strict=false")

@@ -116,7 +116,7 @@ fn a_team_file_creates_users_projects_and_quotas() {
     let initial_export = export();
     let planned_changes = apply(&example, &["--dry-run"]);
     assert_eq!((planned_changes.len(), export()), (6, initial_export));
-    assert_eq!(apply(&example, &[]), planned_changes);
+    assert_eq!(apply(&example, &["--without-roles"]), planned_changes);
     let vision = invoke_cli_json(dir, &["project", "list"]).expect_code(0).last_json();
     assert_eq!(
         (&vision["queue"]["gpus"], &vision["buckets"]),
@@ -371,7 +371,8 @@ fn prometheus_fires_the_alerts_and_has_data_for_the_dashboard() {
     let config = &configs[0];
     wait_for_workers(config, 1);
 
-    invoke_cli(config, &["team", "apply", "examples/team/team.toml"]).expect_code(0);
+    invoke_cli(config, &["team", "apply", "examples/team/team.toml", "--without-roles"])
+        .expect_code(0);
     invoke_cli(config, &["roles", "on", "--strict=false"]).expect_code(0);
     let key = invoke_cli(config, &["key", "create", "metrics", "--user", "prometheus"])
         .expect_code(0)

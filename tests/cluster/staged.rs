@@ -90,7 +90,7 @@ fn two_workers_upload_shards_to_an_encrypted_bucket_with_access_control() {
     invoke_cli_ok(&dir, "project add vision");
     let [ann, eve] = ["ann", "eve"].map(|name| folder.join(name));
     for (name, role, home) in [("ann", " --role vision=member", &ann), ("eve", "", &eve)] {
-        invoke_cli_ok(&dir, &format!("user add {name}{role}"));
+        invoke_cli_ok(&dir, &format!("user add {name}{role} --without-roles"));
         let key = invoke_cli_ok(&dir, &format!("--json key create --user {name}")).last_json();
         login(&dir, home, &key["key"]).expect_code(0);
     }

@@ -3,12 +3,15 @@
 
 use std::fs;
 use std::path::Path;
+use std::process::Command;
 
 use api::pb;
 use serde_json::{Value, json};
 
+use crate::common::network::enter_network_namespace;
 use crate::common::{
-    CommandOutput, build_cli_command, cluster_up, invoke_cli_json, new_scratch_dir, run,
+    CommandOutput, assert_output_contains, build_cli_command, cluster_up, invoke_cli_json,
+    new_scratch_dir, run, send_http_request, spawn_cli, wait_for_workers,
 };
 
 const EXIT_NOT_FOUND: i32 = 3;
@@ -89,7 +92,7 @@ fn users_can_access_only_their_projects_through_any_coordinator() {
         "project add vision",
         "project add speech",
         "user add ada --administrator",
-        "user add ann --role vision=member",
+        "user add ann --role vision=member --without-roles",
         "user add bob --role speech=member --role vision=viewer",
         "user add eve --role speech=member",
     ] {
@@ -177,5 +180,84 @@ fn users_can_access_only_their_projects_through_any_coordinator() {
     run_expecting_code(&ann, "jobs", EXIT_DENIED);
     run_expecting_code(&cluster_dir, "user remove bob", 0);
     run_expecting_code(&bob, "jobs", EXIT_DENIED);
+    cluster.stop();
+}
+
+#[test]
+fn roles_are_strict_by_default_and_come_on_with_the_first_member() {
+    let Some(_network) = enter_network_namespace() else { return };
+    let folder = new_scratch_dir();
+    let dir = &folder.join("cluster");
+    let cluster = cluster_up(dir, &[]);
+    wait_for_workers(dir, 1);
+    let run_ok = |line: &str| run_expecting_code(dir, line, 0);
+    let assert_roles_are = |expected: bool| {
+        let roles = run_ok("roles show").last_json();
+        assert_eq!([&roles["on"], &roles["strict"]], [&json!(expected); 2]);
+    };
+
+    let refusal = run_expecting_code(dir, "user add ann", EXIT_CONFLICT);
+    assert_output_contains(&refusal, "--without-roles");
+    assert!(list_field(dir, "user list", "name").is_empty());
+    run_ok("user add ada --administrator");
+    assert_roles_are(false);
+    run_ok("roles on");
+    assert_roles_are(true);
+
+    let file = folder.join("team.toml");
+    fs::write(&file, "[users.ann]").expect("written");
+    let apply_file = format!("team apply {}", file.display());
+    for line in ["user add ann --role default=member", apply_file.as_str()] {
+        run_ok("roles off");
+        run_ok(&format!("{line} --without-roles"));
+        assert_roles_are(false);
+        run_ok("user remove ann");
+
+        run_ok(line);
+        assert_roles_are(true);
+        run_ok("user remove ann");
+    }
+
+    run_ok("roles off");
+    run_ok("user add bob --administrator");
+    run_ok("user set bob --administrator=false");
+    assert_roles_are(true);
+    cluster.stop();
+}
+
+/// Takes an address, a path and an `Authorization` header. Prints the status of a GET request.
+const HTTP_STATUS_SCRIPT: &str = r#"
+import http.client, sys
+address, path, authorization = sys.argv[1:]
+connection = http.client.HTTPConnection(address)
+connection.request("GET", path, headers={"Authorization": authorization} if authorization else {})
+print(connection.getresponse().status)
+"#;
+
+#[test]
+fn another_unix_user_needs_credentials_on_loopback() {
+    let Some(_network) = enter_network_namespace() else { return };
+    let folder = new_scratch_dir();
+    let dir = &folder.join("cluster");
+    let mut cluster = spawn_cli(dir, &["up", "--port", "0", "--slots", "1"]);
+    let up_event = cluster.wait_for("up", |event| event["event"] == "up");
+    let url = up_event["http"].as_str().expect("a URL");
+    let address = url.trim_start_matches("http://").trim_end_matches('/');
+
+    let status_for_nobody = |path: &str, authorization: &str| {
+        let mut command = Command::new("setpriv");
+        command.args(["--reuid=65534", "--regid=65534", "--clear-groups", "/usr/bin/python3"]);
+        command.args(["-I", "-c", HTTP_STATUS_SCRIPT, address, path, authorization]);
+        run(command.current_dir("/")).expect_code(0).stdout.trim().to_owned()
+    };
+    assert_eq!(send_http_request(address, "GET /metrics", "", b"").0, 200);
+    assert_eq!(status_for_nobody("/metrics", ""), "401");
+    assert_eq!(status_for_nobody("/endpoints/any/ping", ""), "401");
+    assert_eq!(status_for_nobody("/ping", ""), "200");
+
+    run_expecting_code(dir, "user add ada --administrator", 0);
+    let key = run_expecting_code(dir, "key create --user ada", 0).last_json();
+    let authorization = format!("Bearer {}", key["key"].as_str().expect("a key"));
+    assert_eq!(status_for_nobody("/metrics", &authorization), "200");
     cluster.stop();
 }

@@ -190,7 +190,7 @@ def check_permissions(browser, other_project_uri):
     for line in [
         "project add vision",
         "user add ada --administrator",
-        "user add ann --role vision=member",
+        "user add ann --role vision=member --without-roles",
         "user add vic --role vision=viewer",
         "roles on --strict=false",
     ]:

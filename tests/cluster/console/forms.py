@@ -219,7 +219,7 @@ def monitor(page):
 
 def viewer(page):
     cluster("user", "add", "boss", "--administrator")
-    cluster("user", "add", "reader", "--role", "default=viewer")
+    cluster("user", "add", "reader", "--role", "default=viewer", "--without-roles")
     key = cluster("key", "create", "--user", "reader")[-1]["key"]
     cluster("roles", "on", "--strict=false")
 

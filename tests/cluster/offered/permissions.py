@@ -368,7 +368,7 @@ def create_callers():
     users = {role: f"--role vision={role}" for role in ROLES[:3]}
     users |= {"administrator": "--administrator", "other": "--role speech=approver"}
     for user, roles in users.items():
-        run_ok(f"user add {user} {roles}")
+        run_ok(f"user add {user} {roles} --without-roles")
         KEYS[user] = run_ok(f"key create --user {user}")[-1]["key"]
 
     # Select the viewer's project in its key. Otherwise it would be denied access to the default project.

@@ -165,7 +165,7 @@ ecr.delete_repository(repositoryName="sagemaker-xgboost", force=True)
 keys = {}
 for project in ("vision", "speech"):
     cluster("project", "add", project)
-    cluster("user", "add", project, "--role", f"{project}=member")
+    cluster("user", "add", project, "--role", f"{project}=member", "--without-roles")
     keys[project] = b":" + cluster("key", "create", "--user", project)[-1]["key"].encode()
 cluster("user", "add", "ada", "--administrator")
 cluster("roles", "on", "--strict")

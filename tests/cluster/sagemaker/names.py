@@ -262,7 +262,7 @@ for setup_command in [
     f"project add vision --folder {WORK_DIR}",
     f"project add speech --folder {WORK_DIR}",
     "user add ada --administrator",
-    "user add ann --role vision=member",
+    "user add ann --role vision=member --without-roles",
     "user add bob --role vision=member --role speech=member",
     "user add eve --role speech=member",
     "roles on --strict=false",

@@ -310,7 +310,7 @@ for line in [
     "project add vision",
     "project add speech",
     "user add ada --administrator",
-    "user add ann --role vision=member",
+    "user add ann --role vision=member --without-roles",
     "user add bob --role vision=viewer",
     "user add eve --role speech=member",
     f"--project vision submit {WORK_DIR}/job.toml --follow --set stop.max_steps=1",

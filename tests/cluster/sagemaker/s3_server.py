@@ -24,7 +24,7 @@ def connect(user: str) -> Any:
 
 cluster("project", "add", "risk", "--bucket", "audit")
 cluster("user", "add", "ada", "--administrator")
-cluster("user", "add", "max", "--role", "risk=member")
+cluster("user", "add", "max", "--role", "risk=member", "--without-roles")
 cluster("user", "add", "vic", "--role", "risk=viewer")
 administrator, member, viewer = map(connect, ("ada", "max", "vic"))
 cluster("roles", "on", "--strict=false")

@@ -11,7 +11,7 @@ for line in [
     "project add vision",
     "project add speech",
     "user add ada --administrator",
-    "user add ann --role vision=member",
+    "user add ann --role vision=member --without-roles",
     "user add bob --role vision=viewer",
     "user add eve --role speech=member",
     "roles on --strict=false",

@@ -69,7 +69,7 @@ fn the_default_project_reads_neither_an_unclaimed_bucket_nor_a_backup() {
     let run_ok =
         |line: &str| invoke_cli(dir, &Vec::from_iter(line.split(' '))).expect_code(0).stdout;
     run_ok("user add --administrator ada");
-    run_ok("user add dan --role default=member");
+    run_ok("user add dan --role default=member --without-roles");
     run_ok("project add speech");
     run_ok("roles on --strict");
     run_ok("backup s3://backups/monday");

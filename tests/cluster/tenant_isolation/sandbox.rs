@@ -369,3 +369,26 @@ fn a_worker_that_is_not_root_serves_one_project_or_is_rejected() {
         "{other_project_output:?}"
     );
 }
+
+#[test]
+fn roles_need_an_explicit_choice_if_a_worker_is_not_root() {
+    let Some(_network) = enter_network_namespace() else { return };
+    let as_nobody = &["setpriv", "--reuid=65534", "--regid=65534", "--clear-groups"];
+    let cluster = TestCluster::start(as_nobody, ["vision", "speech"]);
+    let config = cluster.write_node_config("w", "");
+    let worker = RunningProcess::start(&mut cluster.build_command(&config, &[], "worker --name w"));
+    eventually("the worker", || (!cluster.run_ok("--json workers").is_empty()).then_some(()));
+
+    let add_member = "user add ann --role vision=member";
+    for line in ["roles on", add_member] {
+        let message = cluster.run_cli(line).expect_code(4).stderr;
+        assert!(message.contains("not root") && message.contains("--strict=false"), "{message}");
+    }
+    assert!(cluster.run_ok("roles show").contains("roles are off"));
+    assert!(!cluster.run_ok("user list").contains("ann"));
+
+    cluster.run_ok("roles on --strict=false");
+    cluster.run_ok(add_member);
+    assert!(!cluster.run_ok("roles show").contains("strict"));
+    worker.stop();
+}

@@ -5,6 +5,7 @@
 //! and the allowed webhook destinations.
 
 pub mod file;
+mod first_member;
 pub mod key;
 pub mod project;
 mod strict;

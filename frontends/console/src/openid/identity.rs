@@ -172,6 +172,15 @@ impl OpenIdIdentity {
             _ => return Err(self.no_role_message(&request.options.openid)),
         };
 
+        if has_role && !spec.is_administrator && users.iter().all(|it| it.spec.is_administrator) {
+            let permissions = client.whoami().await.map_err(|error| error.to_string())?;
+            if !permissions.are_roles_on {
+                let message = "roles are off, so only administrators can sign in: ask one to run \
+                               `cluster roles on`";
+                return Err(message.into());
+            }
+        }
+
         // Store the spec even if it has no role left, so that the user's keys and other sessions
         // lose access too.
         let user = client.apply::<User>(name, &spec, Default::default(), expected).await;

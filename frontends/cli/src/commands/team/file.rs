@@ -18,7 +18,7 @@ use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Value, json};
 
-use super::{connect_without_project, project};
+use super::{connect_without_project, first_member, project};
 use crate::args::GlobalArgs;
 use crate::error::{CliError, ErrorContext, Result};
 use crate::output;
@@ -36,6 +36,9 @@ pub enum TeamCommand {
         /// Also remove the users and projects that the file lacks. Their keys are revoked.
         #[arg(long)]
         prune: bool,
+        /// Leave roles off for the first user who is not an administrator. That user's jobs can then read the cluster's token.
+        #[arg(long)]
+        without_roles: bool,
     },
     /// Print the users and projects as a file for `cluster team apply`.
     Export,
@@ -169,6 +172,16 @@ struct PlannedChange {
     details: Vec<String>,
     #[serde(skip)]
     operation: ChangeOperation,
+}
+
+impl PlannedChange {
+    /// Returns the user's name if this change stores a user who is not an administrator.
+    fn member_name(&self) -> Option<&Name> {
+        match &self.operation {
+            ChangeOperation::User(name, spec, _) if !spec.is_administrator => Some(name),
+            _ => None,
+        }
+    }
 }
 
 enum ChangeOperation {
@@ -374,6 +387,7 @@ async fn apply_team_file(
     file: &Path,
     dry_run: bool,
     prune: bool,
+    without_roles: bool,
 ) -> Result<()> {
     let origin = file.display().to_string();
     let team: TeamFile = document::parse(&document::read_text(file)?, &origin)?;
@@ -399,8 +413,20 @@ async fn apply_team_file(
     // Warn only in a dry run.
     warn_if_view_is_partial(permissions.is_administrator || !dry_run);
     let changes = plan_changes(&team, &current, prune);
+    let member = changes.iter().find_map(PlannedChange::member_name);
+    let has_administrator = team.users.values().any(|entry| entry.administrator);
+    let mut needs_roles = match member.filter(|_| !dry_run && !without_roles) {
+        Some(name) => first_member::needs_roles(global, &client, name, has_administrator).await?,
+        None => false,
+    };
+
     for change in &changes {
         let PlannedChange { action, kind, name, details, .. } = change;
+        // By now, the file's administrators exist.
+        if needs_roles && change.member_name().is_some() {
+            first_member::turn_on_roles(&client).await?;
+            needs_roles = false;
+        }
         if !dry_run {
             let add_context = |reason: &str| format!("cannot {action} {kind} `{name}`: {reason}");
             apply_change(&client, change).await.map_err(|error| error.map_message(add_context))?;
@@ -449,8 +475,8 @@ async fn export_team_file(global: &GlobalArgs) -> Result<()> {
 /// Runs a `cluster team` subcommand.
 pub async fn execute(global: &GlobalArgs, command: TeamCommand) -> Result<()> {
     match command {
-        TeamCommand::Apply { file, dry_run, prune } => {
-            apply_team_file(global, &file, dry_run, prune).await
+        TeamCommand::Apply { file, dry_run, prune, without_roles } => {
+            apply_team_file(global, &file, dry_run, prune, without_roles).await
         }
         TeamCommand::Export => export_team_file(global).await,
     }

@@ -1,4 +1,4 @@
-//! Checks that the workers can confine tasks, before `cluster roles on` makes roles strict.
+//! Checks that the workers can confine tasks, before roles become strict.
 
 use api::diagnosis::host::HostFacts;
 use api::{Address, ExitClass};
@@ -16,12 +16,7 @@ pub(super) async fn check_workers(global: &GlobalArgs, client: &ClusterClient) -
         return Ok(());
     }
 
-    let workers = client.workers().await?;
-    let hosts = host_reports(global, client).await?;
-    let connected_workers = workers.iter().filter(|worker| worker.is_connected);
-    let obstacles: Vec<String> = connected_workers
-        .filter_map(|worker| find_obstacle(worker.name.as_str(), &hosts))
-        .collect();
+    let obstacles = find_obstacles(global, client).await?;
     if obstacles.is_empty() {
         return Ok(());
     }
@@ -31,6 +26,17 @@ pub(super) async fn check_workers(global: &GlobalArgs, client: &ClusterClient) -
         "pass --strict to go without such workers, or --strict=false to accept that jobs can reach \
          other projects' files, the host's loopback and cloud metadata",
     ))
+}
+
+/// Names each connected worker that strict roles would leave without work, with the reason.
+pub(super) async fn find_obstacles(
+    global: &GlobalArgs,
+    client: &ClusterClient,
+) -> Result<Vec<String>> {
+    let workers = client.workers().await?;
+    let hosts = host_reports(global, client).await?;
+    let connected_workers = workers.iter().filter(|worker| worker.is_connected);
+    Ok(connected_workers.filter_map(|worker| find_obstacle(worker.name.as_str(), &hosts)).collect())
 }
 
 /// Asks every coordinator, because only the one that a worker is connected to has its report.

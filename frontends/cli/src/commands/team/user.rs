@@ -6,11 +6,12 @@ use api::Name;
 use api::caller::Role;
 use api::protocol::command::Precondition;
 use clap::{Args, Subcommand};
+use client::ClusterClient;
 use coordinator_core::kinds::RecordOf;
 use coordinator_core::kinds::team::{User, UserSpec};
 use serde_json::{Value, json};
 
-use super::{connect_without_project, dash_if_empty, delete_record};
+use super::{connect_without_project, dash_if_empty, delete_record, first_member};
 use crate::args::GlobalArgs;
 use crate::error::{CliError, Result};
 use crate::output;
@@ -48,6 +49,9 @@ pub struct UserArgs {
     /// The user's OpenID Connect identity: the issuer, a space and the subject.
     #[arg(long, value_name = "TEXT")]
     subject: Option<String>,
+    /// Leave roles off for the first user who is not an administrator. That user's jobs can then read the cluster's token.
+    #[arg(long)]
+    without_roles: bool,
 }
 
 fn parse_project_role(text: &str) -> Result<(Name, Option<Role>), String> {
@@ -58,6 +62,16 @@ fn parse_project_role(text: &str) -> Result<(Name, Option<Role>), String> {
 }
 
 impl UserArgs {
+    /// Turns roles on if this user is about to be the first who is not an administrator.
+    async fn protect_token(&self, global: &GlobalArgs, client: &ClusterClient) -> Result<()> {
+        if !self.without_roles
+            && first_member::needs_roles(global, client, &self.name, false).await?
+        {
+            first_member::turn_on_roles(client).await?;
+        }
+        Ok(())
+    }
+
     fn apply_to(&self, spec: &mut UserSpec) -> Result<()> {
         spec.is_administrator = self.administrator.unwrap_or(spec.is_administrator);
         for (project, role) in &self.role {
@@ -96,9 +110,17 @@ pub async fn execute(global: &GlobalArgs, command: UserCommand) -> Result<()> {
         UserCommand::Add(args) => {
             let mut spec = UserSpec::default();
             args.apply_to(&mut spec)?;
+            if !spec.is_administrator {
+                args.protect_token(global, &client).await?;
+            }
             client.apply::<User>(args.name, &spec, BTreeMap::new(), Precondition::Absent).await?
         }
         UserCommand::Set(args) => {
+            if args.administrator == Some(false) {
+                // A misspelt name must not turn roles on.
+                client.record::<User>(args.name.as_str()).await?;
+                args.protect_token(global, &client).await?;
+            }
             client
                 .update::<User, CliError>(args.name.as_str(), |user| args.apply_to(&mut user.spec))
                 .await?
