@@ -184,7 +184,7 @@ def killed_consumer():
     cluster.run("features", "sql", 'SELECT "user", "at", serial FROM clicks', "--output=all.csv")
     rows = [tuple(map(float, it.values())) for it in read_csv("all.csv")]
     assert set(rows) == {tuple(it.values()) for it in events}
-    print(f"{len(rows) - len(events):,} events were written again")
+    assert len(rows) == len(events)
 
 
 def continued_consumer():

@@ -10,7 +10,7 @@ use api::spec::buckets::is_object_uri;
 use api::tracking::Dataset;
 use clap::Args;
 use client::ClusterClient;
-use requests::rerun::{RerunRequest, linked_output_warning, new_name};
+use requests::rerun::{RerunRequest, new_name};
 use serde_json::json;
 use tokio::time::{Instant, timeout_at};
 
@@ -59,7 +59,6 @@ pub async fn rerun(global: &GlobalArgs, args: &RerunArgs) -> Result<()> {
         RerunRequest { original: &original, name, experiment, overrides: &args.overrides };
 
     let mut warnings = PrintedWarnings::default();
-    let mut has_links = false;
     let spec: WorkloadSpec = match &original.workload {
         Some((WorkloadSpec::Job(job), status)) => {
             crate::retired::warn_about_settings(None, &args.overrides);
@@ -77,7 +76,6 @@ pub async fn rerun(global: &GlobalArgs, args: &RerunArgs) -> Result<()> {
                 .build_command(&client, command, status, &store_config, access.is_local())
                 .await?;
             warnings.print_new(restored_source.warnings);
-            has_links = restored_source.has_links;
             command.into()
         }
         _ => {
@@ -91,7 +89,6 @@ pub async fn rerun(global: &GlobalArgs, args: &RerunArgs) -> Result<()> {
     let record = client.submit(&spec).await?;
     let name = spec.name().as_str();
     let id = format!("@{}", record.id);
-    warnings.print_new(has_links.then(|| linked_output_warning(record.id.as_str())));
     warnings.print_new(check_data(&spec, &access, &store_config).await);
 
     let summary = format!("`{name}` is a rerun of `{}`", original.id);
