@@ -78,13 +78,22 @@ fn an_image_keeps_its_changes_on_a_local_disk() {
 
 #[test]
 fn a_trials_changes_on_the_local_disk_survive_a_crash() {
+    crash_and_merge("changes=/var/tmp");
+}
+
+#[test]
+fn a_trials_changes_prefer_a_folder_that_is_not_cleaned() {
+    crash_and_merge("export XDG_STATE_HOME=$TEST_DIR/state; changes=$XDG_STATE_HOME/cohort");
+}
+
+/// `setup` sets the variable `changes` to the folder that is expected to keep the trial's changes.
+fn crash_and_merge(setup: &str) {
     if lacks_user_namespaces() {
         return;
     }
 
     // The absolute path is private only with an overlay.
     let script = r#"
-        export XDG_STATE_HOME=$TEST_DIR/state
         echo 'echo loss1; test -e ~/crashed && exit
               echo 42 > ~/project/result; touch ~/written; exec sleep 600' > trial.sh
         tune=(--dir ../cluster tune --local --strategy grid --parallel 1 --param x=1,2
@@ -95,13 +104,12 @@ fn a_trials_changes_on_the_local_disk_survive_a_crash() {
         kill -KILL $!
         wait $! || touch ~/crashed
         test ! -e result
-        # Systems clean /var/tmp, so the changes must be elsewhere.
-        test -z "$(find /var/tmp -name 'cohort-run-*')"
+        test -n "$(find "$changes" -maxdepth 1 -name 'cohort-run-*')"
 
         cluster "${tune[@]}" --name second -- sh trial.sh '{x}'
-        test -z "$(find "$XDG_STATE_HOME" -name 'cohort-run-*')"
+        test -z "$(find "$changes" -maxdepth 1 -name 'cohort-run-*')"
         echo "merged: $(cat result)""#;
-    let output = run_in_network_home(&new_scratch_dir(), script);
+    let output = run_in_network_home(&new_scratch_dir(), &format!("{setup}{script}"));
 
     assert_output_contains(&output, "merged: 42");
 }

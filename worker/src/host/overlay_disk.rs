@@ -19,6 +19,8 @@ use crate::exec::container::deletion::force_remove_dir;
 
 /// Names the folder under which the changes are kept, instead of the worker's own.
 const OVERLAY_DIR_VARIABLE: &str = "COHORT_OVERLAY_DIR";
+/// The standard folder for temporary files that survive a reboot.
+const PERSISTENT_TEMP_DIR: &str = "/var/tmp";
 const SCRATCH_PREFIX: &str = "cohort-overlays-";
 
 /// A worker's folder on a local disk, for changes that last only as long as their process. It is
@@ -46,7 +48,7 @@ impl OverlayScratch {
 
         // Slurm and similar systems point TMPDIR at the node's scratch disk.
         let job_temp_dir = std::env::var_os("TMPDIR").map(PathBuf::from);
-        let default_dirs = ["/var/tmp", "/tmp"].map(PathBuf::from);
+        let default_dirs = [PERSISTENT_TEMP_DIR, "/tmp"].map(PathBuf::from);
         let mut parents = job_temp_dir.into_iter().chain(default_dirs);
         let scratch = parents.find_map(|parent| Self::create_in(&parent).ok());
         if let Some(scratch) = &scratch {
@@ -87,15 +89,26 @@ impl Drop for OverlayScratch {
 }
 
 /// Returns a local folder for changes that must last until they are merged, unless they can or must
-/// stay in `default_dir`. `/var/tmp` will not do, because systems clean it.
-pub(crate) fn find_persistent_dir(default_dir: &Path) -> Option<PathBuf> {
-    let is_suitable = |folder: &PathBuf| {
-        statfs(folder).is_ok_and(|disk| disk.filesystem_type() != TMPFS_MAGIC)
-            && supports_overlays(folder).unwrap_or(false)
+/// stay in `default_dir`.
+pub(crate) fn find_persistent_dir(default_dir: &Path, user_folder: &Path) -> Option<PathBuf> {
+    let accept = |folder: PathBuf| {
+        let folder = folder.canonicalize().ok()?;
+        // Inside the user's folder, a run would see its own changes as files.
+        let is_suitable = !folder.starts_with(user_folder)
+            && statfs(&folder).is_ok_and(|disk| disk.filesystem_type() != TMPFS_MAGIC)
+            && supports_overlays(&folder).unwrap_or(false);
+        is_suitable.then_some(folder)
     };
-    let fallback =
-        || is_unsupported(default_dir).then(create_state_dir).flatten().filter(is_suitable);
-    configured_dir().filter(is_suitable).or_else(fallback)?.canonicalize().ok()
+    if let Some(folder) = configured_dir().and_then(accept) {
+        return Some(folder);
+    }
+    if !is_unsupported(default_dir) {
+        return None;
+    }
+
+    // Systems clean `/var/tmp`, so it comes last. It is still better than working in a copy, from
+    // which a write by absolute path escapes.
+    create_state_dir().and_then(accept).or_else(|| accept(PathBuf::from(PERSISTENT_TEMP_DIR)))
 }
 
 /// Returns the problem and its remedy if `folder` is known not to support overlays.

@@ -31,8 +31,7 @@ pub(super) fn create_if_needed(run_dir: &Path, user_folder: &Path) -> io::Result
     if upper_dir(run_dir).symlink_metadata().is_ok() {
         return Ok(None);
     }
-    // Inside the user's folder, the run would see its own changes as files.
-    let parent = find_persistent_dir(run_dir).filter(|it| !it.starts_with(user_folder));
+    let parent = find_persistent_dir(run_dir, user_folder);
     parent.map(|parent| create_in(&parent, run_dir)).transpose()
 }
 
