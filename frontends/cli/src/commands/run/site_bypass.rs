@@ -11,6 +11,8 @@ use crate::error::{CliError, Result};
 
 /// Only this much of a script is searched.
 const MAX_SCRIPT_BYTES: u64 = 1 << 20;
+/// Ends a line of a script that does not train, and is therefore not searched.
+const SKIP_COMMENT: &str = "# no-recover";
 const ISOLATING_FLAGS: &str = "IES";
 /// Flags whose value is the rest of the argument, or else the next argument.
 const FLAGS_WITH_VALUE: &str = "WX";
@@ -29,12 +31,7 @@ enum SiteBypass {
 pub(super) fn check_recovery_can_load(command: &[String]) -> Result<()> {
     let (cause, remedy) = match find_site_bypass(command) {
         None => return Ok(()),
-        Some(SiteBypass::Flag(flag)) => (
-            format!("`python -{flag}`"),
-            format!(
-                "remove -{flag}; if that Python does not train, start it from a separate script"
-            ),
-        ),
+        Some(SiteBypass::Flag(flag)) => (format!("`python -{flag}`"), format!("remove -{flag}")),
         Some(SiteBypass::ReplacedPath) => (
             "a replaced PYTHONPATH".to_owned(),
             "extend it with PYTHONPATH=FOLDER:$PYTHONPATH, or use --env PYTHONPATH=FOLDER"
@@ -43,14 +40,24 @@ pub(super) fn check_recovery_can_load(command: &[String]) -> Result<()> {
     };
     let message =
         format!("--recover does not work under {cause}: a restart would train from the beginning");
-    Err(CliError::usage(message).with_hint(remedy))
+    let hint = format!(
+        "{remedy}; if that line of a shell script does not affect the training, end it with \
+         `{SKIP_COMMENT}`"
+    );
+    Err(CliError::usage(message).with_hint(hint))
 }
 
 /// Searches `command`, and the shell script that it runs, if any. This is a text search, so it can
 /// miss a bypass, or find one that applies to another program than the training.
 fn find_site_bypass(command: &[String]) -> Option<SiteBypass> {
     let bypass_in_script = read_script(command).and_then(|text| find_in_script(&text));
-    bypass_in_script.or_else(|| find_in_words(command))
+
+    // An inline script has just been searched line by line.
+    let mut words = command.to_vec();
+    if let Some(script) = shell_script_index(command).and_then(|index| words.get_mut(index)) {
+        script.clear();
+    }
+    bypass_in_script.or_else(|| find_in_words(&words))
 }
 
 /// Returns the text of the shell script that `command` runs.
@@ -83,7 +90,8 @@ fn read_file_prefix(path: &str) -> Option<String> {
 fn find_in_script(script: &str) -> Option<SiteBypass> {
     let joined_lines = script.replace("\\\n", " ");
     let spaced_commands = joined_lines.replace(';', " ; ");
-    spaced_commands.lines().filter_map(shlex::split).find_map(|words| find_in_words(&words))
+    let lines = spaced_commands.lines().filter(|line| !line.trim_end().ends_with(SKIP_COMMENT));
+    lines.filter_map(shlex::split).find_map(|words| find_in_words(&words))
 }
 
 fn find_in_words(words: &[String]) -> Option<SiteBypass> {
@@ -156,6 +164,9 @@ mod tests {
             ("export PYTHONPATH=\"src${PYTHONPATH:+:$PYTHONPATH}\"\npython train.py", None),
             ("export PYTHONPATH=$(dirname $0):$PYTHONPATH\npython train.py", None),
             ("# export PYTHONPATH=.\npython train.py # not python -I", None),
+            ("python -I fetch.py # no-recover\npython train.py", None),
+            ("PYTHONPATH=tools python fetch.py # no-recover\npython train.py", None),
+            ("python -I fetch.py # no-recover\npython -E train.py", Some(SiteBypass::Flag('E'))),
         ];
         let folder = tempfile::tempdir().expect("a folder");
         let path = folder.path().join("train").display().to_string();
