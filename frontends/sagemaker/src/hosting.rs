@@ -420,7 +420,7 @@ async fn import_native_model(
         )));
     }
 
-    Ok(import_weights(store, name, Some(key), json.into(), &weights, &|_| ()).await?)
+    Ok(import_weights(store, name, Some(key), json.into(), &weights, None, &|_| ()).await?)
 }
 
 /// Validates and returns a model's containers. The result is never empty.

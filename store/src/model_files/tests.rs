@@ -31,7 +31,7 @@ async fn import(folder: &Path) -> Result<(Store, ModelArtifact), StoreError> {
     let name = "llama".parse().unwrap();
     let path = weights_path(folder);
     let model =
-        import_weights(&store, &name, Some(KEY.into()), "{}".into(), &path, &|_| ()).await?;
+        import_weights(&store, &name, Some(KEY.into()), "{}".into(), &path, None, &|_| ()).await?;
     Ok((store, model))
 }
 
@@ -83,6 +83,20 @@ async fn a_changed_shard_is_not_imported() {
     let source = sharded_folder();
     fs::write(source.path().join(shard_name(0, 2)), "FIRST").unwrap();
     assert!(matches!(import(source.path()).await, Err(StoreError::Corrupt { .. })));
+}
+
+#[tokio::test]
+async fn a_changed_shard_does_not_replace_the_stored_one() {
+    let source = sharded_folder();
+    let (store, _) = import(source.path()).await.unwrap();
+    fs::write(source.path().join(shard_name(0, 2)), "FIRST").unwrap();
+
+    let name = "llama".parse().unwrap();
+    let path = weights_path(source.path());
+    let result =
+        import_weights(&store, &name, Some(KEY.into()), "{}".into(), &path, None, &|_| ()).await;
+    assert!(matches!(result, Err(StoreError::Corrupt { .. })));
+    assert_eq!(store.get(&format!("{KEY}/{}", shard_name(0, 2))).await.unwrap(), "first");
 }
 
 #[test]

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, BufRead};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use api::Name;
 use api::protocol::events::ModelArtifact;
@@ -11,10 +11,12 @@ use api::spec::command::CommandSpec;
 use api::spec::model::ContainerChain;
 use api::weight_index::INDEX_FILE;
 use bytes::Bytes;
+use futures::FutureExt;
+use futures::future::{join, join_all};
 use sha2::{Digest, Sha256};
 
 use crate::model_files::{check_sha256, index_sha256, read_index, weights_name};
-use crate::upload::{copy_file_to_store, copy_to_store};
+use crate::upload::{copy_file_checked, copy_file_to_store, copy_to_store};
 use crate::{FileTree, Store, StoreError, TreeEntry, keys};
 
 /// Returns the hex SHA-256 and the length of a file, from its current position.
@@ -33,6 +35,8 @@ pub fn sha256_of(file: &File) -> io::Result<(String, u64)> {
 
 /// The placeholder host name under which imported files are recorded.
 const IMPORT_HOST_NAME: &str = "import";
+/// One core hashes more slowly than a fast disk or network copies.
+const SHARDS_IN_FLIGHT: usize = 4;
 
 /// Copies a folder to the store as the files of the model with this key.
 ///
@@ -68,6 +72,7 @@ pub async fn import_model(
 /// Imports a built-in algorithm's descriptor and weights, as if a job called `name` had trained
 /// them. Without a `key`, one is derived from the name and content. `on_progress` receives the size
 /// of each uploaded part. `weights_path` is the single weight file, or the index of the shards.
+/// `known_hash` is [`sha256_of`] the single weight file, if the caller has already read it.
 ///
 /// # Errors
 /// Fails on a store error, or if the weights cannot be read.
@@ -77,13 +82,15 @@ pub async fn import_weights(
     key: Option<String>,
     descriptor: Bytes,
     weights_path: &Path,
+    known_hash: Option<(String, u64)>,
     on_progress: &(dyn Fn(u64) + Sync),
 ) -> Result<ModelArtifact, StoreError> {
     let folder = weights_path.parent().unwrap_or(weights_path);
     let index = if weights_path.ends_with(INDEX_FILE) { read_index(folder)? } else { None };
-    let (sha256, bytes) = match &index {
-        Some(index) => (index_sha256(index), index.file_bytes()),
-        None => hash_file(weights_path).await?,
+    let (sha256, bytes) = match (&index, known_hash) {
+        (Some(index), _) => (index_sha256(index), index.file_bytes()),
+        (None, Some(hash)) => hash,
+        (None, None) => hash_file(weights_path).await?,
     };
 
     let identity = [name.as_str().as_bytes(), &descriptor, sha256.as_bytes()].concat();
@@ -96,11 +103,16 @@ pub async fn import_weights(
     let weights_key = format!("{key}/{}", weights_name(sharded));
     store.check_encryption_key_once().await?;
     if let Some(index) = index {
-        for (file_name, shard) in &index.metadata.shards {
-            let path = folder.join(file_name);
-            let (actual, _) = hash_file(&path).await?;
-            check_sha256(&path.to_string_lossy(), &actual, Some(&shard.sha256))?;
-            copy_file_to_store(store, &format!("{key}/{file_name}"), &path, on_progress).await?;
+        let shards = Vec::from_iter(&index.metadata.shards);
+        for batch in shards.chunks(SHARDS_IN_FLIGHT) {
+            let mut copies = Vec::new();
+            for &(file_name, shard) in batch {
+                let (shard_key, path) = (format!("{key}/{file_name}"), folder.join(file_name));
+                copies.push(copy_shard(store, shard_key, path, shard.sha256.clone(), on_progress));
+            }
+            for result in join_all(copies).await {
+                result?;
+            }
         }
         copy_to_store(store, &weights_key, index.to_json().into()).await?;
     } else {
@@ -112,6 +124,26 @@ pub async fn import_weights(
     crate::store::retry_for(store.retry_window, || store.put(&descriptor_key, descriptor.clone()))
         .await?;
     Ok(ModelArtifact { key, sha256, bytes, sharded, ..ModelArtifact::default() })
+}
+
+/// Copies a shard while it is being hashed. The object appears only if the hash is as expected.
+async fn copy_shard(
+    store: &Store,
+    key: String,
+    path: PathBuf,
+    sha256: String,
+    on_progress: &(dyn Fn(u64) + Sync),
+) -> Result<(), StoreError> {
+    let check = check_file(path.clone(), sha256).shared();
+    let copy = copy_file_checked(store, &key, &path, on_progress, || check.clone());
+    // The copy would start the check only after its last part.
+    let (check_result, copy_result) = join(check.clone(), copy).await;
+    check_result.and(copy_result)
+}
+
+async fn check_file(path: PathBuf, sha256: String) -> Result<(), StoreError> {
+    let (actual, _) = hash_file(&path).await?;
+    check_sha256(&path.to_string_lossy(), &actual, Some(&sha256))
 }
 
 /// Returns a file's SHA-256 and size, without blocking the runtime.

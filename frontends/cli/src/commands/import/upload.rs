@@ -20,6 +20,18 @@ pub(in crate::commands) async fn upload_converted_model(
     name: &Name,
     folder: &Path,
 ) -> Result<ModelFiles> {
+    upload_model(client, store_config, name, folder, None).await
+}
+
+/// Like [`upload_converted_model`]. `known_hash` is the SHA-256 and size of a single weight file,
+/// and saves reading it once more.
+pub(in crate::commands) async fn upload_model(
+    client: &ClusterClient,
+    store_config: &StoreSection,
+    name: &Name,
+    folder: &Path,
+    known_hash: Option<(String, u64)>,
+) -> Result<ModelFiles> {
     let weights = model_files::weights_path(folder);
     let missing_error = "the converted model is missing";
     let json = std::fs::read(folder.join(MODEL_DESCRIPTOR)).or_internal(missing_error)?;
@@ -40,10 +52,9 @@ pub(in crate::commands) async fn upload_converted_model(
 
     let bar = output::progress_bar("copying to the store");
     bar.set_length(bytes);
-    let model_info = import_weights(&store, name, None, json.into(), &weights, &|sent_bytes| {
-        bar.inc(sent_bytes)
-    })
-    .await;
+    let on_progress = |sent_bytes: u64| bar.inc(sent_bytes);
+    let model_info =
+        import_weights(&store, name, None, json.into(), &weights, known_hash, &on_progress).await;
     bar.finish_and_clear();
     Ok(ModelFiles { algorithm, artifact: model_info? })
 }

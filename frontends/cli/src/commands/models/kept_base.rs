@@ -14,7 +14,7 @@ use store::keys::MODEL_DESCRIPTOR;
 use store::{StoreKey, model_files};
 
 use crate::args::GlobalArgs;
-use crate::commands::import::upload::{register_upload, upload_converted_model};
+use crate::commands::import::upload::{register_upload, upload_model};
 use crate::commands::record_lookup::resolve_model;
 use crate::context::{ClusterAccess, connect, store_and_project};
 use crate::error::{ErrorContext, Result};
@@ -38,14 +38,24 @@ pub(in crate::commands) async fn keep_base_model(
         return Ok(());
     }
 
-    let name = name_from_content(&folder)?;
     let client = connect(global).await?;
+    let hashed_folder = folder.clone();
+    let hashing = tokio::task::spawn_blocking(move || hash_weights(&hashed_folder));
+    let (sha256, bytes) = hashing.await.or_internal("cannot hash the base model")??;
+    let name = name_from_content(&folder, &sha256)?;
+
     let version = match resolve_model(&client, name.as_str()).await {
-        Ok(ResolvedModel::Version(version)) => *version,
+        // Anybody in the project can register other weights under this name.
+        Ok(ResolvedModel::Version(version))
+            if model::to_flat_record(&version).fact.sha256 == sha256 =>
+        {
+            *version
+        }
         Err(error) if error.class() == ExitClass::Unavailable => return Err(error),
         _ => {
             eprintln!("keeping the base model `{}` in the store as `{name}`", folder.display());
-            let files = upload_converted_model(&client, &store_config, &name, &folder).await?;
+            let hash = Some((sha256, bytes));
+            let files = upload_model(&client, &store_config, &name, &folder, hash).await?;
             register_upload(&client, &store_config, name, files, &folder).await?
         }
     };
@@ -71,16 +81,25 @@ fn base_folder(job: &JobSpec) -> Option<PathBuf> {
     job.channels.get(BASE_CHANNEL)?.uri.strip_prefix("file://").map(PathBuf::from)
 }
 
+fn cannot_read(path: &Path) -> String {
+    format!("cannot read the base model's `{}`", path.display())
+}
+
+/// Returns the SHA-256 and the size with which the folder's weights would be registered.
+fn hash_weights(folder: &Path) -> Result<(String, u64)> {
+    // The index of a sharded model contains the hash of every shard.
+    if let Some(index) = model_files::read_index(folder)? {
+        return Ok((model_files::index_sha256(&index), index.file_bytes()));
+    }
+
+    let path = model_files::weights_path(folder);
+    File::open(&path).and_then(|file| store::sha256_of(&file)).or_usage(cannot_read(&path))
+}
+
 /// Returns a model name that depends only on the descriptor and the weights.
-fn name_from_content(folder: &Path) -> Result<Name> {
-    let cannot_read = |path: &Path| format!("cannot read the base model's `{}`", path.display());
+fn name_from_content(folder: &Path, weights_hash: &str) -> Result<Name> {
     let descriptor_path = folder.join(MODEL_DESCRIPTOR);
     let descriptor = fs::read(&descriptor_path).or_usage(cannot_read(&descriptor_path))?;
-
-    // The index of a sharded model contains the hash of every shard.
-    let weights_path = model_files::weights_path(folder);
-    let weights = File::open(&weights_path).and_then(|file| store::sha256_of(&file));
-    let (weights_hash, _) = weights.or_usage(cannot_read(&weights_path))?;
 
     let hash = api::hex(Sha256::digest([&descriptor[..], weights_hash.as_bytes()].concat()));
     format!("base-{}", &hash[..16]).parse::<Name>().or_internal("cannot name the base model")
@@ -96,7 +115,8 @@ mod tests {
         let folder = tempfile::tempdir().expect("a folder");
         fs::write(folder.path().join(MODEL_DESCRIPTOR), descriptor).expect("written");
         fs::write(folder.path().join(MODEL_WEIGHTS), weights).expect("written");
-        name_from_content(folder.path()).expect("a name")
+        let (sha256, _) = hash_weights(folder.path()).expect("hashed");
+        name_from_content(folder.path(), &sha256).expect("a name")
     }
 
     #[test]
