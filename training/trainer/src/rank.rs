@@ -238,7 +238,10 @@ fn open_task(
     if has_trained {
         wait_out_store_outages(control);
     }
-    let kept_files = KeptFiles::fetch(&assignment.spec, store)?;
+    let kept_files = match has_trained || assignment.spare {
+        true => KeptFiles::fetch(&assignment.spec, store)?,
+        false => KeptFiles::default(),
+    };
     let opener = ChannelOpener {
         spec: &assignment.spec,
         store: store_config,

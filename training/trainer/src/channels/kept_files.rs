@@ -5,7 +5,7 @@
 //! a README may change, and a file may be renamed, without any effect on the samples. So a rank
 //! need not wait for the list during a store outage.
 
-use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Mutex;
 
@@ -17,7 +17,7 @@ use store::{ChannelListing, Store, keys, with_retries};
 use super::store_files::stream_runtime;
 use crate::error::TrainError;
 
-/// How many removed or changed files of a channel an error names.
+/// How many of a channel's differing files an error names.
 const MAX_NAMED_FILES: usize = 3;
 
 /// The stored list of one channel.
@@ -29,12 +29,16 @@ struct ChannelFiles {
 }
 
 /// A job's stored lists of files, and what this process has found in its channels.
+///
+/// The default is for a job that has not trained yet. It reads all files, because a list from a
+/// failed start would hide those that were added to repair the job.
+#[derive(Default)]
 pub(crate) struct KeptFiles {
-    /// By channel. `None` if the job has stored no lists.
+    /// By channel. `None` if the job has not trained yet.
     stored: Option<BTreeMap<String, ChannelFiles>>,
-    /// The listings that this process has made, if none are stored.
+    /// The listings that this process has made, if the job has not trained yet.
     listings: Mutex<BTreeMap<String, ChannelListing>>,
-    /// Describes each channel's removed and changed files.
+    /// Describes each channel's differing files.
     changes: Mutex<BTreeMap<String, String>>,
 }
 
@@ -44,23 +48,22 @@ impl KeptFiles {
         let key = keys::data_files(&spec.name);
         let runtime = stream_runtime().map_err(|error| TrainError::Fetch(error.to_string()))?;
         let stored = match runtime.block_on(with_retries(|| store.get(&key))) {
-            Err(error) if error.is_not_found() => None,
+            Err(error) if error.is_not_found() => BTreeMap::new(),
             Err(error) => {
                 eprintln!("cannot read the job's list of data files, so all are read: {error}");
-                // Unlike `None`, this does not let `keep` replace the stored lists.
-                Some(BTreeMap::new())
+                BTreeMap::new()
             }
-            Ok(json) => Some(serde_json::from_slice(&json).map_err(|error| {
+            Ok(json) => serde_json::from_slice(&json).map_err(|error| {
                 TrainError::Job(format!(
-                    "the job's list of data files is damaged ({error}): delete `{key}` from \
-                         the store, and resume the job"
+                    "the job's list of data files is damaged ({error}): delete `{key}` from the \
+                     store, and resume the job"
                 ))
-            })?),
+            })?,
         };
-        Ok(Self { stored, listings: Mutex::default(), changes: Mutex::default() })
+        Ok(Self { stored: Some(stored), ..Self::default() })
     }
 
-    /// Stores the listings that this process has made, unless the job already has its lists.
+    /// Stores the listings that this process has made, unless the job has trained before.
     pub(crate) fn keep(&self, spec: &JobSpec, store: &Store) -> Result<(), TrainError> {
         let mut lists = BTreeMap::new();
         for (name, listing) in std::mem::take(&mut *lock(&self.listings)) {
@@ -87,7 +90,7 @@ impl KeptFiles {
     }
 
     /// Removes the files that were added to a channel since the job began, and returns whether
-    /// there were any.
+    /// any were removed.
     pub(super) fn remove_added(&self, name: &str, uri: &str, listing: &mut ChannelListing) -> bool {
         let Some(stored) = &self.stored else {
             lock(&self.listings).insert(name.to_owned(), listing.clone());
@@ -95,8 +98,9 @@ impl KeptFiles {
         };
         let Some(original) = stored.get(name).filter(|list| list.uri == uri) else { return false };
 
-        let mut missing: BTreeMap<&str, u64> =
-            original.files.iter().map(|(path, (bytes, _))| (path.as_str(), *bytes)).collect();
+        // An empty file is a marker, so its removal changes no data.
+        let files_with_data = original.files.iter().filter(|(_, (bytes, _))| *bytes > 0);
+        let mut missing: BTreeSet<&str> = files_with_data.map(|(path, _)| path.as_str()).collect();
         let mut changes = Vec::new();
         let mut added = BTreeSet::new();
         for (position, file) in listing.files().enumerate() {
@@ -111,18 +115,19 @@ impl KeptFiles {
             }
         }
 
-        let removals = missing.keys().map(|path| format!("`{path}` was removed"));
-        let changes: Vec<String> = removals.chain(changes).collect();
+        // New files may replace the missing ones, so hiding them could leave a part of the data.
+        if !missing.is_empty() {
+            let removals = missing.iter().map(|path| format!("`{path}` was removed"));
+            let additions = std::mem::take(&mut added)
+                .into_iter()
+                .map(|position| format!("`{}` was added", listing.file_path(position).display()));
+            changes = removals.chain(changes).chain(additions).collect();
+        }
         if !changes.is_empty() {
             lock(&self.changes).insert(name.to_owned(), describe_changes(name, &changes));
         }
 
-        // A new file with the size of a missing one may be that file under another name.
-        let missing_sizes: HashSet<u64> = missing.values().copied().collect();
-        added.retain(|position| !missing_sizes.contains(&listing.file_size(*position)));
-        let is_replaced = missing.len() == original.files.len();
-        let Some(first_added) = added.first().filter(|_| !is_replaced) else { return false };
-
+        let Some(first_added) = added.first() else { return false };
         eprintln!(
             "channel {name}: ignoring {} added after the job began, such as `{}`",
             format_count(added.len(), "file"),
@@ -132,8 +137,8 @@ impl KeptFiles {
         true
     }
 
-    /// Returns an ending for an error about different data, which names the files that were removed
-    /// or changed. It is empty if there are none.
+    /// Returns an ending for an error about different data, which names the files that differ.
+    /// It is empty if there are none.
     pub(crate) fn changed_files_hint(&self) -> String {
         lock(&self.changes).values().map(String::as_str).collect()
     }
@@ -186,16 +191,20 @@ mod tests {
             let spec = JobSpec::parse(&text, "job.toml", folder.path(), &[]).expect("a job");
 
             let job = Self { folder, spec, store };
-            assert_eq!(job.start(), (vec![5, 6], String::new()));
+            assert_eq!(job.open(&KeptFiles::default()), (vec![5, 6], String::new()));
             job
         }
 
-        /// Returns the sizes of the files that a new rank reads, and its hint.
+        /// Opens the channel as a rank does that joins the running job.
         fn start(&self) -> (Vec<u64>, String) {
-            let kept_files = KeptFiles::fetch(&self.spec, &self.store).expect("answered");
+            self.open(&KeptFiles::fetch(&self.spec, &self.store).expect("answered"))
+        }
+
+        /// Returns the sizes of the files that a rank reads, and its hint.
+        fn open(&self, kept_files: &KeptFiles) -> (Vec<u64>, String) {
             let config = StoreSection::default();
             let opener = ChannelOpener {
-                kept_files: Some(&kept_files),
+                kept_files: Some(kept_files),
                 ..ChannelOpener::without_cluster(&self.spec, &config)
             };
             let channels = opener.localize().expect("opens");
@@ -222,10 +231,25 @@ mod tests {
             assert_eq!(job.start(), (vec![5, 6], String::new()));
 
             fs::write(corpus.join("a.txt"), "changed").expect("writes");
+            let hint = "; in channel `train`, `a.txt` was changed";
+            assert_eq!(job.start(), (vec![6, 7], hint.to_owned()));
+
             fs::remove_file(corpus.join("b.txt")).expect("removes");
-            let hint = "; in channel `train`, `b.txt` was removed, `a.txt` was changed";
-            assert_eq!(job.start(), (vec![7], hint.to_owned()));
+            let hint = "; in channel `train`, `b.txt` was removed, `a.txt` was changed, \
+                        `late.txt` was added";
+            assert_eq!(job.start(), (vec![7, 11], hint.to_owned()));
         }
+    }
+
+    #[test]
+    fn a_job_that_has_not_trained_replaces_its_list() {
+        let job = StartedJob::new(true);
+        let corpus = job.folder.path().join("corpus");
+        fs::write(corpus.join("c.txt"), "forgotten").expect("writes");
+        assert_eq!(job.open(&KeptFiles::default()).0, [5, 6, 9]);
+
+        fs::write(corpus.join("late.txt"), "a late file").expect("writes");
+        assert_eq!(job.start().0, [5, 6, 9]);
     }
 
     #[test]
