@@ -1,9 +1,15 @@
 //! File fixtures for the reader tests.
 
 use std::io::Write;
+use std::ops::Range;
 use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
-use crate::{Channel, ImageDataset, ImageGeometry, ImageOptions, open_images};
+use crate::{
+    Channel, ImageDataset, ImageGeometry, ImageOptions, PendingRead, StreamedFile, StreamedFiles,
+    open_images,
+};
 
 /// A folder that is removed at the end of the test.
 pub(crate) struct TestFolder(tempfile::TempDir);
@@ -40,6 +46,28 @@ impl TestFolder {
         let images =
             open_images(&Channel::new(channel, &path), expected_geometry, ImageOptions::default());
         images.map_err(|error| error.to_string())
+    }
+}
+
+/// Counts the reads of streamed files.
+#[derive(Debug)]
+pub(crate) struct CountedReads {
+    pub(crate) files: Arc<dyn StreamedFiles>,
+    pub(crate) count: Arc<AtomicUsize>,
+}
+
+impl StreamedFiles for CountedReads {
+    fn file_count(&self) -> usize {
+        self.files.file_count()
+    }
+
+    fn file(&self, file: usize) -> StreamedFile {
+        self.files.file(file)
+    }
+
+    fn start_read(&self, file: usize, range: Range<u64>) -> PendingRead {
+        self.count.fetch_add(1, Ordering::Relaxed);
+        self.files.start_read(file, range)
     }
 }
 

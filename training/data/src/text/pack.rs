@@ -153,7 +153,7 @@ impl PackHeader {
         if header_field(header, 8) != u64::from(VERSION) {
             return gap;
         }
-        let token_count = header_field(header, 24) | header_field(header, 28) << 32;
+        let token_count = header_field(header, 24) | (header_field(header, 28) << 32);
         let data_bytes = token_count.saturating_mul(header_field(header, 16));
         gap.saturating_sub(checksum_table_bytes(data_bytes))
     }

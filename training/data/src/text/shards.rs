@@ -8,6 +8,7 @@ use std::sync::Arc;
 use rayon::prelude::*;
 
 use super::DOCUMENT_SEPARATOR;
+use super::layout::TextLayout;
 use super::megatron::{self, IndexHeader};
 use super::pack::{self, PackHeader};
 use crate::error::DataError;
@@ -96,11 +97,13 @@ pub(super) fn has_shard_signature(content: &[u8]) -> bool {
 }
 
 impl TokenShards {
-    /// Reads and checks the headers of a channel that is mostly shards. `tokenizer` is the job's.
+    /// Reads and checks the headers of a channel that is mostly shards. `tokenizer` and `layout`
+    /// are the job's.
     pub(super) fn open(
         files: ShardReader,
         data_files: &[usize],
         tokenizer: &TextTokenizer,
+        layout: TextLayout<'_>,
         findings: &mut ChannelFindings,
     ) -> Result<Self, DataError> {
         let is_megatron = data_files.iter().any(|file| files.has_extension(*file, "idx"));
@@ -108,10 +111,15 @@ impl TokenShards {
             true => (files.inspect_megatron(data_files)?, None),
             false => files.inspect_packs(data_files).map(|(infos, first)| (infos, Some(first)))?,
         };
+        let model_end = layout.special_tokens.and_then(|tokens| tokens.ends.first().copied());
         let separator = pack_header.as_ref().and_then(|header| match header.tokenizer.is_empty() {
             true => Some(DOCUMENT_SEPARATOR.into()),
-            false => tokenizer.end_of_text(),
+            // With `reads_all_files`, the tokens must stay those that stored jobs began with.
+            false => tokenizer.end_of_text().or(model_end.filter(|_| !layout.reads_all_files)),
         });
+        if pack_header.is_some() && infos.len() > 1 && separator.or(model_end).is_none() {
+            findings.warn(TextTokenizer::NO_SEPARATOR_WARNING);
+        }
 
         let token_bytes = infos[0].token_bytes;
         let mut hasher = blake3::Hasher::new_derive_key("cohort token stream 1");

@@ -241,7 +241,7 @@ fn open_stream(
     }
 
     let data_files = files.text_files(channel, layout.reads_all_files, findings)?;
-    let shards = TokenShards::open(files, &data_files, tokenizer, findings)?;
+    let shards = TokenShards::open(files, &data_files, tokenizer, layout, findings)?;
     if layout.special_tokens.is_some() {
         findings.warn(
             "streamed tokens get no start or end tokens, and are not checked for tokens that the \

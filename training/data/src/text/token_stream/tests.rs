@@ -1,17 +1,16 @@
 //! Tests streamed text against the in-memory dataset, and with damaged shards.
 
-use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use crate::files::shard_reader::ShardReader;
-use crate::testing::TestFolder;
+use crate::testing::{CountedReads, TestFolder};
 use crate::text::megatron;
 use crate::text::pack::{PackHeader, TokenWidth};
 use crate::{
-    BlockInput, Channel, Dataset, InMemoryFiles, PendingRead, StreamedFile, StreamedFiles,
-    TokenDataset, needs_streaming, open_tokens,
+    BlockInput, Channel, Dataset, InMemoryFiles, SpecialTokens, StreamedFiles, TextLayout,
+    TextTokenizer, TokenDataset, needs_streaming, open_text, open_tokens,
 };
 
 type Files<'a> = [(&'a str, &'a [u8])];
@@ -94,6 +93,27 @@ fn a_folder_of_packs_has_the_samples_of_one_pack_with_all_documents() {
 }
 
 #[test]
+fn the_jobs_end_token_separates_packs_whose_tokenizer_has_no_usual_one() {
+    let json = r#"{"model": {"type": "BPE", "vocab": {"a": 0, "b": 1, "<e>": 2}, "merges": []}}"#;
+    let tokenizer = TextTokenizer::from_json(json).unwrap();
+    let content = pack_with_tokenizer(&[0, 1], json.as_bytes());
+    let stream = in_memory(&[("a", &content), ("b", &content)]);
+    let channel = Channel { stream: Some(&stream), ..Channel::new("train", Path::new("corpus")) };
+    let read = |special_tokens: Option<SpecialTokens<'static>>, reads_all_files: bool| {
+        let layout = TextLayout { special_tokens, reads_all_files, ..TextLayout::default() };
+        let dataset = open_text(&channel, 1, 256, &tokenizer, layout).unwrap();
+        let warnings = dataset.report().warnings.concat();
+        let [inputs, _] = all_tokens(&dataset);
+        (inputs, warnings.contains(TextTokenizer::NO_SEPARATOR_WARNING))
+    };
+
+    let end = Some(SpecialTokens { start: None, ends: &[2] });
+    assert_eq!(read(end, false), (vec![0, 1, 2, 0], false));
+    assert_eq!(read(end, true), (vec![0, 1, 0], false));
+    assert_eq!(read(None, false), (vec![0, 1, 0], true));
+}
+
+#[test]
 fn checksums_change_neither_the_samples_nor_the_digest() {
     for length in [200, 4_096, 4_097, 1_100_000] {
         let tokens = Vec::from_iter((0..length).map(|it: usize| (it % 251) as u8));
@@ -124,27 +144,6 @@ fn a_damaged_block_or_checksum_fails_the_samples_that_need_it() {
             error.contains("`a`: the tokens between bytes 8300 and 10109 are damaged"),
             "{error}"
         );
-    }
-}
-
-#[derive(Debug)]
-struct CountedReads {
-    files: Arc<dyn StreamedFiles>,
-    count: Arc<AtomicUsize>,
-}
-
-impl StreamedFiles for CountedReads {
-    fn file_count(&self) -> usize {
-        self.files.file_count()
-    }
-
-    fn file(&self, file: usize) -> StreamedFile {
-        self.files.file(file)
-    }
-
-    fn start_read(&self, file: usize, range: Range<u64>) -> PendingRead {
-        self.count.fetch_add(1, Ordering::Relaxed);
-        self.files.start_read(file, range)
     }
 }
 
