@@ -39,6 +39,8 @@ pub(crate) struct ImageStream {
 
 #[derive(Debug, Default)]
 struct StreamBuffers {
+    /// Whether the samples are read in order, which changes the size of the chunks.
+    is_ordered: bool,
     chunks: HashMap<u64, PendingChunk>,
     images: HashMap<u64, PendingImage>,
     /// The samples to decode as soon as `images` has room.
@@ -111,7 +113,8 @@ impl ImageStream {
         };
         let held_out: Arc<[u64]> = spread_evenly(held_out_count, total).collect();
         let others = ImageSelection::AllExcept(Arc::clone(&held_out));
-        // The held-out images are far apart, so each is a chunk of its own.
+        // The held-out images are far apart, so each is a chunk of its own, unless they are read
+        // in order.
         Some([
             select(others, total - held_out_count, self.chunk_samples),
             select(ImageSelection::Only(held_out), held_out_count, 1),
@@ -137,16 +140,50 @@ impl ImageStream {
         self.buffers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the catalog's numbers for a chunk's images, including any held-out ones between them.
-    fn chunk_images(&self, chunk: u64) -> Range<u64> {
-        let first = chunk * self.chunk_samples;
-        let last = self.sample_count().min(first + self.chunk_samples) - 1;
+    /// Returns the number of samples per chunk. Samples that are read in order share a chunk as far
+    /// as it stays small, counting the other split's images between them.
+    fn held_chunk_samples(&self, is_ordered: bool) -> u64 {
+        if !is_ordered || !self.decoder.catalog.is_contiguous() {
+            return self.chunk_samples;
+        }
+        let spanned_images = self.decoder.selection.channel_image(self.sample_count() - 1) + 1;
+        let sample_bytes = (self.mean_image_bytes * spanned_images).div_ceil(self.sample_count());
+        self.chunk_samples.max(IMAGE_CHUNK_BYTES / sample_bytes)
+    }
+
+    /// Returns the catalog's numbers for a chunk's images, including the other split's between them.
+    fn chunk_images(&self, chunk: u64, chunk_samples: u64) -> Range<u64> {
+        let first = chunk * chunk_samples;
+        let last = self.sample_count().min(first + chunk_samples) - 1;
         let selection = &self.decoder.selection;
         selection.channel_image(first)..selection.channel_image(last) + 1
     }
 
-    fn start_fetch(&self, chunk: u64) -> PendingChunk {
-        fetch_in_background(&self.decoder.catalog, self.chunk_images(chunk))
+    fn start_fetch(&self, chunk: u64, chunk_samples: u64) -> PendingChunk {
+        fetch_in_background(&self.decoder.catalog, self.chunk_images(chunk, chunk_samples))
+    }
+
+    fn hold(&self, numbers: &[u64], is_ordered: bool) {
+        let chunk_samples = self.held_chunk_samples(is_ordered);
+        let mut buffers = self.lock_buffers();
+        let mut previous = std::mem::take(&mut buffers.chunks);
+        if buffers.is_ordered != is_ordered {
+            buffers.is_ordered = is_ordered;
+            previous.clear();
+        }
+
+        // Chunks of several images are small and are used repeatedly, but single images can be too
+        // large to fetch a whole shuffle window. They are then fetched when queued for decoding.
+        let may_fetch =
+            chunk_samples > 1 || numbers.len() as u64 * self.mean_image_bytes <= FETCH_AHEAD_BYTES;
+        for number in numbers {
+            if let Some(chunk) = previous.remove(number) {
+                buffers.chunks.insert(*number, chunk);
+            } else if may_fetch {
+                let start = || self.start_fetch(*number, chunk_samples);
+                buffers.chunks.entry(*number).or_insert_with(start);
+            }
+        }
     }
 
     /// Starts decoding a sample, unless that has already happened.
@@ -155,13 +192,14 @@ impl ImageStream {
             buffers.upcoming.pop_front();
         }
 
+        let chunk_samples = self.held_chunk_samples(buffers.is_ordered);
         let image = buffers.images.entry(index).or_insert_with(|| {
-            let chunk_number = index / self.chunk_samples;
+            let chunk_number = index / chunk_samples;
             let held_chunk = buffers.chunks.get(&chunk_number).cloned();
-            let chunk = held_chunk.unwrap_or_else(|| self.start_fetch(chunk_number));
+            let chunk = held_chunk.unwrap_or_else(|| self.start_fetch(chunk_number, chunk_samples));
 
             let number = self.decoder.selection.channel_image(index);
-            let offset = number - self.chunk_images(chunk_number).start;
+            let offset = number - self.chunk_images(chunk_number, chunk_samples).start;
             let decoder = Arc::clone(&self.decoder);
             DECODE_THREADS
                 .spawn(move || decoder.decode_or_replace(index, &chunk.wait()?[offset as usize]))
@@ -178,12 +216,6 @@ impl ImageStream {
             self.request_image(buffers, index);
         }
     }
-
-    /// Returns whether to fetch a whole shuffle window in advance. Chunks of several images are
-    /// small and are used repeatedly, but single images can be too large for that.
-    fn should_prefetch(&self, chunk_count: usize) -> bool {
-        self.chunk_samples > 1 || chunk_count as u64 * self.mean_image_bytes <= FETCH_AHEAD_BYTES
-    }
 }
 
 impl SampleStream for ImageStream {
@@ -192,18 +224,12 @@ impl SampleStream for ImageStream {
     }
 
     fn hold_chunks(&self, numbers: &[u64]) {
-        let mut buffers = self.lock_buffers();
-        let mut previous = std::mem::take(&mut buffers.chunks);
-        // Images that are not held are fetched when they are queued for decoding.
-        let may_fetch = self.should_prefetch(numbers.len());
+        self.hold(numbers, false);
+    }
 
-        for number in numbers {
-            if let Some(chunk) = previous.remove(number) {
-                buffers.chunks.insert(*number, chunk);
-            } else if may_fetch {
-                buffers.chunks.entry(*number).or_insert_with(|| self.start_fetch(*number));
-            }
-        }
+    fn hold_range(&self, samples: Range<u64>) {
+        let size = self.held_chunk_samples(true);
+        self.hold(&Vec::from_iter(samples.start / size..samples.end.div_ceil(size)), true);
     }
 
     fn decode_ahead(&self, indices: &mut dyn Iterator<Item = u64>) {

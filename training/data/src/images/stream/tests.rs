@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::io::Cursor;
 use std::ops::Range;
 use std::path::Path;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use image::{ImageFormat, Rgb, RgbImage};
 use parquet::data_type::{ByteArrayType, Int64Type};
@@ -14,7 +15,7 @@ use super::holdout::{ImageSelection, spread_evenly};
 use super::record::ImageRecord;
 use super::*;
 use crate::rows::parquet_writing::{parquet_file, required_column};
-use crate::testing::{TestFolder, gzip};
+use crate::testing::{CountedReads, TestFolder, gzip};
 use crate::{Dataset, InMemoryFiles, open_listed_images};
 
 type NamedFile = (String, Vec<u8>);
@@ -123,7 +124,11 @@ fn all_samples(dataset: &ImageDataset) -> Vec<(i64, Vec<u32>)> {
         stream.hold_chunks(&Vec::from_iter(0..dataset.len().div_ceil(stream.chunk_samples())));
         stream.decode_ahead(&mut (0..dataset.len()));
     }
+    read_samples(dataset)
+}
 
+/// Works like [`all_samples`], but does not announce the samples to the stream.
+fn read_samples(dataset: &ImageDataset) -> Vec<(i64, Vec<u32>)> {
     let batch = dataset.microbatch(&Vec::from_iter(0..dataset.len()), None).expect("readable");
     let bits = Vec::from_iter(batch.input.features().into_data().iter::<f32>().map(f32::to_bits));
     let images = bits.chunks(dataset.geometry().feature_count()).map(<[u32]>::to_vec);
@@ -174,6 +179,23 @@ fn chunks_span_shards_and_splits_are_disjoint() {
     combined.sort();
     expected.sort();
     assert!(combined == expected);
+}
+
+#[test]
+fn held_out_images_that_are_read_in_order_share_their_requests() {
+    let count = Arc::new(AtomicUsize::new(0));
+    let files = InMemoryFiles::shared(two_shards("tar", webdataset_shard));
+    let stream: Arc<dyn StreamedFiles> =
+        Arc::new(CountedReads { files, count: Arc::clone(&count) });
+    let channel = Channel { stream: Some(&stream), ..Channel::new("train", Path::new("data")) };
+    let dataset = open_listed_images(&channel, None, None, ImageOptions::default()).expect("valid");
+    let validation = dataset.split(0.25).1.expect("a quarter");
+    let expected = all_samples(&validation);
+
+    count.store(0, Ordering::Relaxed);
+    validation.stream().expect("streamed").hold_range(0..validation.len());
+    assert_eq!(read_samples(&validation), expected);
+    assert_eq!(count.load(Ordering::Relaxed), 2, "one request per shard");
 }
 
 #[test]
