@@ -164,13 +164,17 @@ pub async fn unpack_with_limit(
 /// are replaced, not followed.
 ///
 /// # Errors
-/// If a file cannot be read or written.
+/// If a file cannot be read or written, or a symlink leads to something outside the folder.
 pub fn copy_folder(source: &Path, destination: &Path) -> io::Result<()> {
     fs::create_dir_all(destination)?;
     let (tree, skipped_links) =
         FileTree::scan_folder(source).map_err(io::Error::other)?.dereference_links();
-    for link in skipped_links {
-        warn!(folder = %source.display(), link, "skipped a link: its target is not in the folder");
+    // A broken link has no content to lose. Following the others could expose any file of the host.
+    if let Some(link) = skipped_links.iter().map(|it| source.join(it)).find(|it| it.exists()) {
+        return Err(io::Error::other(format!(
+            "`{}` is a link to something outside its folder: replace it with a copy",
+            link.display()
+        )));
     }
 
     // Folders are listed before their contents.
@@ -211,6 +215,23 @@ mod tests {
         copy_folder(&full_path("from"), &full_path("to")).expect("copied");
         assert!(full_path("to/f").is_file() && full_path("to/d/x").is_file());
         assert_eq!(fs::read_dir(full_path("outside")).expect("listed").count(), 0);
+    }
+
+    #[test]
+    fn copy_refuses_to_leave_out_a_file() {
+        for (script, expected_error) in [
+            ("echo 1 > outside; ln -s ../outside from/link", "outside its folder"),
+            (r#"touch "from/$(printf 'a\377')""#, "not UTF-8"),
+        ] {
+            let folder = tempfile::tempdir().expect("a folder");
+            let [from, to] = ["from", "to"].map(|name| folder.path().join(name));
+            fs::create_dir(&from).expect("created");
+            let status = Command::new("sh").args(["-ec", script]).current_dir(&folder).status();
+            assert!(status.expect("runs").success());
+
+            let error = copy_folder(&from, &to).expect_err(script).to_string();
+            assert!(error.contains(expected_error), "{error}");
+        }
     }
 
     #[tokio::test]

@@ -126,12 +126,16 @@ impl StoredFile {
 }
 
 impl FileTree {
-    /// Scans a folder recursively, skipping sockets, pipes, devices and non-UTF-8 names. A missing
-    /// folder gives an empty tree.
+    /// Scans a folder recursively, skipping sockets, pipes and devices. A missing folder gives an
+    /// empty tree.
     ///
     /// # Errors
-    /// Fails if the folder cannot be read.
+    /// Fails if the folder cannot be read, or a name in it is not UTF-8.
     pub fn scan_folder(root: &Path) -> Result<Self, StoreError> {
+        Self::scan_matching(root, |_| true)
+    }
+
+    fn scan_matching(root: &Path, is_wanted: impl Fn(&Path) -> bool) -> Result<Self, StoreError> {
         let mut tree = Self::default();
         let mut folders = vec![root.to_owned()];
         while let Some(folder) = folders.pop() {
@@ -142,11 +146,7 @@ impl FileTree {
             };
             for entry in entries {
                 let path = entry.map_err(to_store_error)?.path();
-                if path.to_str().is_none() {
-                    tracing::warn!(path = %path.display(), "skipped a file: its name is not UTF-8");
-                    continue;
-                }
-                if tree.add_path(root, &path)? {
+                if is_wanted(&path) && tree.add_path(root, &path)? {
                     folders.push(path);
                 }
             }
@@ -423,7 +423,10 @@ impl FileTree {
         };
         fs::create_dir_all(root).map_err(to_store_error(root))?;
 
-        let local_tree = Self::scan_folder(root)?;
+        // A name that is not UTF-8 is in no tree, so its file is left alone.
+        let local_tree = Self::scan_matching(root, |path| {
+            path.file_name().is_some_and(|name| name.to_str().is_some())
+        })?;
         let should_keep =
             |path: &String, local_entry: &TreeEntry| match (self.entries.get(path), local_entry) {
                 (Some(TreeEntry::File(expected)), TreeEntry::File(file)) => {

@@ -3,7 +3,7 @@
 //!
 //! A symlink within the same folder stays a symlink, with a relative target. A symlink that points
 //! outside is stored as its contents if the [`LayoutPart`] says so or it is in the output folder,
-//! and is otherwise stored unchanged.
+//! and is otherwise stored unchanged. Bytes of a name that are not UTF-8 are stored as `%XX`.
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -39,6 +39,8 @@ pub(crate) struct FolderListing {
     pub(crate) unreadable: Vec<String>,
     /// A link whose content is missing from the tree, because its mount is disconnected.
     pub(crate) disconnected_link: Option<PathBuf>,
+    /// The first part of the model or the output that is missing from the tree, and why.
+    pub(crate) missing_result: Option<(PathBuf, String)>,
 }
 
 /// Maps a listing's files to the paths at which the worker can read them.
@@ -106,8 +108,14 @@ impl FolderListing {
             .map_err(|error| StoreError::from_local_io(&layout.root, &io::Error::other(error)))?
     }
 
-    /// Fails if the content of a link is missing, so that the files would only look complete.
+    /// Fails if a result or the content of a link is missing, so that the files would only look
+    /// complete.
     pub(super) fn check_links_connected(&self) -> Result<(), StoreError> {
+        if let Some((path, problem)) = &self.missing_result {
+            let path = path.display().to_string();
+            return Err(StoreError::Host { path, problem: problem.clone() });
+        }
+
         let Some(link) = &self.disconnected_link else { return Ok(()) };
         Err(StoreError::Host {
             path: link.display().to_string(),
@@ -164,6 +172,11 @@ impl PartWalker<'_> {
                 ErrorKind::NotFound | ErrorKind::NotADirectory => {}
                 ErrorKind::PermissionDenied | ErrorKind::InvalidFilename => {
                     self.note_skipped(&item.process_path, &error.to_string());
+                    // A link to a forbidden file is like a broken one: the program wrote no data.
+                    if item.via_links.is_empty() {
+                        let problem = format!("{error}: make it readable, or write it elsewhere");
+                        self.record_missing(&item.name, &item.process_path, problem);
+                    }
                     self.listing.unreadable.push(item.name);
                 }
                 // A link has led to a folder that contains a streamed channel.
@@ -227,12 +240,21 @@ impl PartWalker<'_> {
         self.notes.add(format!("`{}` is not saved: {reason}", process_path.display()));
     }
 
+    /// Remembers an omission, if the entry `name` belongs to the model or the output.
+    fn record_missing(&mut self, name: &str, process_path: &Path, problem: String) {
+        let is_result = self.part.follows_links || Path::new(name).starts_with(SAVED_OUTPUT);
+        if is_result && self.listing.missing_result.is_none() {
+            self.listing.missing_result = Some((process_path.to_owned(), problem));
+        }
+    }
+
     fn add_entry(&mut self, item: &PendingEntry) -> io::Result<()> {
         if let Some(link) = item.via_links.first() {
             self.followed_count += 1;
             if self.followed_count > MAX_FOLLOWED_ENTRIES {
                 let reason = format!("links lead to more than {MAX_FOLLOWED_ENTRIES} files");
                 self.notes.add(format!("`{}` is only partially saved: {reason}", link.display()));
+                self.record_missing(&item.name, link, reason);
                 return Ok(());
             }
         }
@@ -261,20 +283,24 @@ impl PartWalker<'_> {
             let name = entry?.file_name();
             let process_path = folder.process_path.join(&name);
             let worker_path = folder.worker_path.join(&name);
-            match name.to_str() {
-                Some(name) => {
-                    let name = join_name(&folder.name, name);
-                    let via_links = folder.via_links.clone();
-                    self.pending.push(PendingEntry { name, process_path, worker_path, via_links });
+            let mut saved_name = escape_name(&name);
+            if name.to_str().is_none() {
+                while folder.worker_path.join(&saved_name).symlink_metadata().is_ok() {
+                    saved_name.push('_');
                 }
-                None => self.note_skipped(&process_path, "its name is not UTF-8"),
+                let path = process_path.display();
+                self.notes
+                    .add(format!("`{path}` is saved as `{saved_name}`: its name is not UTF-8"));
             }
+
+            let name = join_name(&folder.name, &saved_name);
+            let via_links = folder.via_links.clone();
+            self.pending.push(PendingEntry { name, process_path, worker_path, via_links });
         }
         Ok(())
     }
 
-    /// Returns the tree entry for a symlink, or `None` if its contents were queued instead or it is
-    /// skipped.
+    /// Returns the tree entry for a symlink, or `None` if its contents were queued instead.
     fn link_entry(&mut self, link: &PendingEntry) -> io::Result<Option<TreeEntry>> {
         let mut target = fs::read_link(&link.worker_path)?;
         let note = |saved_as: &str| {
@@ -314,11 +340,7 @@ impl PartWalker<'_> {
             }
         }
 
-        let target = target.to_str().map(|target| TreeEntry::Link { target: target.to_owned() });
-        if target.is_none() {
-            self.note_skipped(&link.process_path, "the name of its target is not UTF-8");
-        }
-        Ok(target)
+        Ok(Some(TreeEntry::Link { target: escape_name(target.as_os_str()) }))
     }
 
     /// Returns the target as a relative path if it is inside the part, which may be restored at
@@ -394,6 +416,16 @@ fn check_readable(path: &Path, metadata: &Metadata) -> io::Result<()> {
     }
 }
 
+/// Replaces the bytes that are not UTF-8 with `%XX`, because a tree's paths are text.
+fn escape_name(name: &OsStr) -> String {
+    let mut escaped = String::new();
+    for chunk in name.as_encoded_bytes().utf8_chunks() {
+        escaped.push_str(chunk.valid());
+        escaped.extend(chunk.invalid().iter().map(|byte| format!("%{byte:02X}")));
+    }
+    escaped
+}
+
 fn join_name(folder: &str, name: &str) -> String {
     if folder.is_empty() { name.to_owned() } else { format!("{folder}/{name}") }
 }
@@ -450,6 +482,22 @@ mod tests {
     }
 
     #[test]
+    fn a_model_with_an_unreadable_file_is_incomplete() {
+        let root = tempfile::tempdir().expect("a folder");
+        let script = "mkdir model; echo 1 > model/weights; chmod 0 model/weights";
+        let status = Command::new("sh").args(["-ec", script]).current_dir(&root).status();
+        assert!(status.expect("runs").success());
+
+        let parts = vec![LayoutPart::new("", "model")];
+        let layout = FolderLayout { root: root.path().into(), parts, owner: LayoutOwner::Instance };
+        let listing =
+            FolderListing::scan_blocking(&layout, None, &LogNotes::default()).expect("read");
+        // The root user can read any file.
+        let is_readable = fs::read(root.path().join("model/weights")).is_ok();
+        assert_eq!(listing.check_links_connected().is_ok(), is_readable);
+    }
+
+    #[test]
     fn links_survive_or_become_their_content() {
         // In `tree`, `a=1` is a file with its contents, `b>a` is a symlink, and `d/` is a folder.
         for (script, tree, note) in [
@@ -463,7 +511,8 @@ mod tests {
             ("cd ..; rmdir model; ln -s /etc model", "alias=image name=image", "a copy"),
             ("cd ..; rmdir model; echo 1 > model", "model=1", "is a file, not a folder"),
             ("mkfifo pipe", "", "`/opt/ml/model/pipe` is not saved: it is a socket, a named pipe"),
-            (r#"touch "$(printf 'a\377')""#, "", "is not saved: its name is not UTF-8"),
+            (r#"n=$(printf 'a\377'); echo 1 > $n; ln -s $n b"#, "a%FF=1 b>a%FF", "as `a%FF`"),
+            (r#"echo 1 > "$(printf 'a\377')"; echo 2 > a%FF"#, "a%FF=2 a%FF_=1", "not UTF-8"),
         ] {
             let (actual_tree, notes) = list_after_script(script);
             assert_eq!(actual_tree, tree, "{script}");
