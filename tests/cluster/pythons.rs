@@ -145,11 +145,8 @@ fn a_package_is_only_compiled_as_the_last_resort() {
     let project = "[project]\nname = 'a'\nversion = '1'\nrequires-python = '>=3.40'\ndependencies = ['plain']";
     fs::write(folder.join("work/sub/pyproject.toml"), project).expect("written");
     let line = "run --requirements sub/pyproject.toml -- python -m plain";
-    let pyproject_run = test_cluster.run_cli(&Vec::from_iter(line.split(' '))).expect_code(0);
-    assert!(
-        pyproject_run.stderr.contains("warning: the project is for Python 3.40"),
-        "{pyproject_run:?}"
-    );
+    let pyproject_run = test_cluster.run_cli(&Vec::from_iter(line.split(' '))).expect_code(1);
+    assert!(pyproject_run.stderr.contains("install Python 3.40"), "{pyproject_run:?}");
 
     test_cluster.add_package("newer 1 cp315-none-any");
     assert_install_fails(&[], "newer\n", "has packages for Python 3.15, but this host has");

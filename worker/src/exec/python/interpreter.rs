@@ -66,9 +66,6 @@ pub(super) struct InterpreterChoice {
 pub(super) struct InterpreterConstraints {
     /// The versions that the requirements allow.
     pub(super) allowed_pythons: PythonVersionSet,
-    /// Whether other versions are rejected. Installers do not enforce the range of a
-    /// `pyproject.toml`.
-    pub(super) is_range_enforced: bool,
     /// The Python versions that support the package versions given in the name of an AWS image.
     pub(super) preferred_pythons: PythonVersionSet,
     /// The contents of `.python-version`. If set, no other Python is used.
@@ -303,9 +300,7 @@ pub(super) fn create_compatible_venv(
         )));
     }
 
-    let is_range_ignored =
-        !constraints.is_range_enforced && !allowed_range.contains(default_python);
-    if !is_last_resort && !is_range_ignored {
+    if !is_last_resort {
         let compile_obstacle = (constraints.compile_policy == CompilePolicy::AlreadyFailed).then(
             || match has_compiler() {
                 true => "compilation failed",
@@ -322,14 +317,7 @@ pub(super) fn create_compatible_venv(
 
     // The search above overwrote the environment, so recreate it.
     create_default_venv(uv, environment, constraints)?;
-    let note = format!(
-        "warning: the project is for Python {allowed_range}, but it runs with {default_python}"
-    );
-    Ok(InterpreterChoice {
-        packages: default_packages,
-        is_last_resort,
-        note: is_range_ignored.then_some(note),
-    })
+    Ok(InterpreterChoice { packages: default_packages, is_last_resort, note: None })
 }
 
 /// Creates an empty environment with uv's default Python, falling back to any that the requirements

@@ -227,7 +227,6 @@ impl EnvironmentRequirements {
 
         Ok(InterpreterConstraints {
             allowed_pythons: self.python_range,
-            is_range_enforced: !self.file.ends_with("pyproject.toml"),
             preferred_pythons: self
                 .image
                 .as_ref()
