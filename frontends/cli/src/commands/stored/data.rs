@@ -9,6 +9,14 @@ use api::tracking::Dataset;
 
 use crate::waiting::announce_if_slow;
 
+/// How a channel relates to its recorded digest.
+enum Comparison {
+    Same,
+    Changed,
+    /// The size is the same, and the digests cannot tell a copy from other content.
+    Rewritten,
+}
+
 /// Returns the URI of each data channel.
 pub fn channel_uris(spec: &WorkloadSpec) -> BTreeMap<String, String> {
     match spec {
@@ -33,16 +41,22 @@ pub async fn describe_changes(
             changes.push(format!("the data channel `{name}` is new"));
             continue;
         };
-        match has_same_content(&name, &uri, recorded_datasets, new_spec, store_config).await {
-            Some(false) => {
+        match compare_channel(&name, &uri, recorded_datasets, new_spec, store_config).await {
+            Some(Comparison::Changed) => {
                 changes.push(format!("the data of channel `{name}` (`{uri}`) have changed"))
+            }
+            // A job's ranks check their data themselves, but nothing checks those of a command.
+            Some(Comparison::Rewritten) if matches!(new_spec, WorkloadSpec::Command(_)) => {
+                changes.push(format!(
+                    "the files of channel `{name}` (`{uri}`) were copied or rewritten, and their content cannot be compared"
+                ));
             }
             None if uri != old_uri => {
                 changes.push(format!(
                     "the data of channel `{name}` were `{old_uri}`, and are `{uri}` now"
                 ));
             }
-            Some(true) | None => {}
+            Some(Comparison::Same | Comparison::Rewritten) | None => {}
         }
     }
 
@@ -50,15 +64,15 @@ pub async fn describe_changes(
     changes
 }
 
-/// Returns whether a channel still matches its recorded digest, or `None` if that is unknown, as
-/// when only the workers can read the data.
-async fn has_same_content(
+/// Compares a channel with its recorded digest. Returns `None` if there is none, or if only the
+/// workers can read the data.
+async fn compare_channel(
     name: &str,
     uri: &str,
     recorded_datasets: &[Dataset],
     spec: &WorkloadSpec,
     store_config: &StoreSection,
-) -> Option<bool> {
+) -> Option<Comparison> {
     let mut matching_datasets = recorded_datasets.iter().filter(|dataset| {
         dataset.name == name && dataset.digest_coverage().is_some() && !dataset.digest.is_empty()
     });
@@ -87,16 +101,12 @@ async fn has_same_content(
         }
     };
 
-    digests_match(expected, &actual).or_else(|| {
-        eprintln!("warning: the files of channel `{name}` have the same size as before, but were copied or rewritten since");
-        Some(true)
-    })
+    Some(compare_digests(expected, &actual))
 }
 
-/// Returns whether the data is unchanged, or `None` if the digests cannot tell.
-fn digests_match(expected: &Dataset, actual: &DataDigest) -> Option<bool> {
+fn compare_digests(expected: &Dataset, actual: &DataDigest) -> Comparison {
     if expected.digest == actual.digest {
-        return Some(true);
+        return Comparison::Same;
     }
 
     let has_same_size = expected.profile_field("files") == actual.files
@@ -105,5 +115,5 @@ fn digests_match(expected: &Dataset, actual: &DataDigest) -> Option<bool> {
     // times.
     let is_comparable = expected.digest_coverage() == Some(actual.coverage)
         && actual.coverage != DigestCoverage::Times;
-    (is_comparable || !has_same_size).then_some(false)
+    if is_comparable || !has_same_size { Comparison::Changed } else { Comparison::Rewritten }
 }

@@ -299,6 +299,7 @@ impl Launcher<'_> {
         new_spec: &WorkloadSpec,
     ) -> Result<()> {
         let mut changes = stored_run::changed_settings(old_spec, new_spec);
+        let has_same_settings = changes.is_empty();
         changes.extend(
             data::describe_changes(old_spec, datasets, new_spec, &self.access.store_config()?)
                 .await,
@@ -322,6 +323,10 @@ impl Launcher<'_> {
                     new_spec.name
                 ))
             }
+            (_, WorkloadSpec::Command(command)) if has_same_settings => error.with_hint(format!(
+                "`cluster resume {} --allow-changed-data` resumes it with these data",
+                command.name
+            )),
             _ => error,
         })
     }

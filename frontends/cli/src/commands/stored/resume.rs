@@ -74,10 +74,16 @@ pub async fn resume_from_store(
         spec => spec.clone(),
     };
 
-    // Only warn here: a job's ranks reject changed training data themselves.
-    for change in
-        data::describe_changes(&run.spec, &run.datasets, &spec, &access.store_config()?).await
-    {
+    let changes =
+        data::describe_changes(&run.spec, &run.datasets, &spec, &access.store_config()?).await;
+    // A job's ranks reject changed training data themselves.
+    if matches!(spec, WorkloadSpec::Command(_)) && !changes.is_empty() && !args.allow_changed_data {
+        let message =
+            format!("cannot resume `{}`: {}", run.name, output::sanitize(&changes.join("; ")));
+        return Err(CliError::new(ExitClass::Conflict, message)
+            .with_hint("restore the data, or add --allow-changed-data"));
+    }
+    for change in changes {
         eprintln!("warning: {}", output::sanitize(&change));
     }
     adopt_run(client, &run, spec).await.map(Some)
