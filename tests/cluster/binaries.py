@@ -212,7 +212,7 @@ def model_server():
         server_file.write_text('{"command": []}')
         expect("`command` is empty", cluster("deploy ./files", code=2))
         output = cluster(f"run --name invalid -- {save_model}")
-        expect("cohort-server.json is ignored: `command` is empty", output)
+        expect("cohort-server.json is invalid: `command` is empty", output)
         expect("saved model `invalid:1`", output)
 
 

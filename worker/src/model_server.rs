@@ -10,6 +10,8 @@ use store::{FileTree, Store, StoreError, TreeEntry};
 
 /// The file's name in the model's folder.
 pub const MODEL_SERVER_FILE: &str = "cohort-server.json";
+/// Marks a model that lacks some of the local packages that it was trained with.
+pub(crate) const MISSING_PACKAGES_FILE: &str = "cohort-missing-packages.txt";
 /// The command becomes part of the model's record, which must stay small.
 const MAX_FILE_BYTES: u64 = 64 << 10;
 
@@ -32,14 +34,18 @@ pub fn parse_model_server(name: Name, json: &[u8]) -> serde_json::Result<Command
     Ok(CommandSpec { sagemaker: true, environment, ..CommandSpec::new(name, command) })
 }
 
-/// Returns the server of an uploaded model, if it has one. An invalid file is only passed to
-/// `warn`, so that the model is still saved.
+/// Returns the server of an uploaded model, if it has one. If the model cannot be served as its
+/// run intended, the reason goes to `report_problem`, so that the model is still saved.
 pub(crate) async fn load_model_server(
     store: &Store,
     model_files: &FileTree,
     name: &Name,
-    warn: impl FnOnce(String),
+    mut report_problem: impl FnMut(String),
 ) -> Result<Option<Box<CommandSpec>>, StoreError> {
+    if let Some(path) = model_files.entries.keys().find(|it| it.ends_with(MISSING_PACKAGES_FILE)) {
+        report_problem(format!("the model lacks local packages of its run: its `{path}` says why"));
+    }
+
     let Some(TreeEntry::File(file)) = model_files.entries.get(MODEL_SERVER_FILE) else {
         return Ok(None);
     };
@@ -51,7 +57,7 @@ pub(crate) async fn load_model_server(
         parse_model_server(name.clone(), &json)
     };
     if let Err(error) = &server {
-        warn(format!("the model's {MODEL_SERVER_FILE} is ignored: {error}"));
+        report_problem(format!("the model's {MODEL_SERVER_FILE} is invalid: {error}"));
     }
     Ok(server.ok().map(Box::new))
 }

@@ -6,14 +6,13 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use tracing::warn;
-
 use super::list::{PathContext, RequirementLine, RequirementsList};
 use super::requirements::{EnvironmentRequirements, REQUIRES_PYTHON_KEY, is_requirements_txt};
 use super::uv::Uv;
 use super::versions::find_setting;
 use crate::exec::HostCache;
 use crate::exec::subprocess::run;
+use crate::model_server::MISSING_PACKAGES_FILE;
 
 /// A requirements file that replaces a project with local dependencies.
 pub(super) const EXPORTED_FILE: &str = "cohort-exported.txt";
@@ -61,8 +60,8 @@ pub(crate) fn bundle_requirements(
         let uv = Uv::find(cache, &[]).map_err(io::Error::other);
         match uv.and_then(|uv| export_project(&uv, &file, &list)) {
             Ok(list) => write_portable_list(&list, &exported_file, cache)?,
-            // Only warn, so that the model itself is still saved.
-            Err(error) => warn!(%error, "cannot bundle the local packages with the model"),
+            // The model is still saved, but marked, so that it is not deployed by accident.
+            Err(error) => fs::write(destination.join(MISSING_PACKAGES_FILE), format!("{error}\n"))?,
         }
     }
     Ok(())
@@ -93,6 +92,7 @@ fn write_portable_list(list: &RequirementsList, file: &Path, cache: &HostCache) 
     let destination = file.parent().unwrap_or(file);
     let model_dir = destination.parent().unwrap_or(destination);
     let mut local_count = 0;
+    let mut failures = Vec::new();
     let mut render_line = |line: &RequirementLine| match line {
         RequirementLine::Text(text) => format!("{text}\n"),
         RequirementLine::Local { prefix, path, suffix } => {
@@ -105,9 +105,7 @@ fn write_portable_list(list: &RequirementsList, file: &Path, cache: &HostCache) 
                     format!("{}./{bundled_path}{suffix}\n", prefix.trim_start_matches("-e "))
                 }
                 Err(error) => {
-                    // Only warn, so that the model is still saved. A replica reports the path if it
-                    // is missing.
-                    warn!(path = %path.display(), %error, "cannot bundle a package with the model");
+                    failures.push(format!("{}: {error}\n", path.display()));
                     format!("{}\n", line.text())
                 }
             }
@@ -121,6 +119,11 @@ fn write_portable_list(list: &RequirementsList, file: &Path, cache: &HostCache) 
             list.constraints.iter().map(render_line).collect::<String>(),
         )?;
         requirements += &format!("-c {CONSTRAINTS_FILE}\n");
+    }
+
+    // The model is still saved, but marked: a replica would install whatever is at those paths then.
+    if !failures.is_empty() {
+        fs::write(destination.join(MISSING_PACKAGES_FILE), failures.concat())?;
     }
 
     let python_range =
