@@ -8,13 +8,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io;
 use std::path::{Component, Path};
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use serde::{Deserialize, Serialize};
 
 use super::folder::ObjectChecksum;
 use crate::error::{ErrorContext, Result};
 use crate::output;
+
+/// A file that is being written changes or is renamed within this time.
+const WRITE_PAUSE: Duration = Duration::from_secs(3);
 
 /// The empty folders and modification times in the buckets, identified by store key.
 #[derive(Default, Serialize, Deserialize)]
@@ -26,12 +29,15 @@ pub(super) struct BucketMetadata {
 }
 
 impl BucketMetadata {
-    /// Collects the metadata of `copied_objects` from the store in `root`.
-    pub(super) fn collect(
+    /// Collects the metadata of `copied_objects` from the store in `root`. Adds the files that
+    /// cannot be copied to `missing`.
+    pub(super) async fn collect(
         root: &Path,
         copied_objects: &BTreeMap<String, ObjectChecksum>,
+        missing: &mut Vec<String>,
     ) -> Result<Self> {
         let mut metadata = Self::default();
+        let mut skipped_files = Vec::new();
         let mut pending_keys = vec!["buckets".to_owned()];
         while let Some(key) = pending_keys.pop() {
             let path = root.join(&key);
@@ -54,10 +60,7 @@ impl BucketMetadata {
                 {
                     // A name that ends in `#NUMBER` marks an unfinished write, and such files are
                     // not copied.
-                    let key = output::sanitize(&key);
-                    eprintln!(
-                        "warning: `{key}` is not in the backup: it is named like a partially written file"
-                    );
+                    skipped_files.push((key.clone(), file_metadata.modified()?));
                 }
                 Ok(())
             };
@@ -69,6 +72,18 @@ impl BucketMetadata {
             }
         }
 
+        if !skipped_files.is_empty() {
+            tokio::time::sleep(WRITE_PAUSE).await;
+        }
+        for (key, modified) in skipped_files {
+            let current = root.join(&key).symlink_metadata().and_then(|it| it.modified());
+            if current.is_ok_and(|it| it == modified) {
+                missing.push(format!(
+                    "`{}` (named like a partially written file: rename or delete it)",
+                    output::sanitize(&key)
+                ));
+            }
+        }
         Ok(metadata)
     }
 
@@ -91,5 +106,21 @@ impl BucketMetadata {
             result.or_usage(format!("cannot set the modification time of `{key}`"))?;
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_file_that_cannot_be_copied_makes_the_backup_incomplete() {
+        let root = tempfile::tempdir().expect("a folder");
+        fs::create_dir_all(root.path().join("buckets/data")).expect("created");
+        fs::write(root.path().join("buckets/data/run#1"), "rows").expect("written");
+
+        let mut missing = Vec::new();
+        assert!(BucketMetadata::collect(root.path(), &BTreeMap::new(), &mut missing).await.is_ok());
+        assert!(missing.concat().contains("buckets/data/run#1"), "{missing:?}");
     }
 }

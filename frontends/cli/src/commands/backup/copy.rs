@@ -62,7 +62,7 @@ pub(super) async fn copy_store(
     let mut reply = client.backup().await?;
     let mut round = 1;
 
-    let (record_count, missing) = loop {
+    let (record_count, mut missing) = loop {
         let records = coordinator::unpack_records(&reply.records).map_err(CliError::internal)?;
         copier.copy_encryption_keys().await?;
         let missing = copier.copy_referenced(&records, include_store).await?;
@@ -83,10 +83,10 @@ pub(super) async fn copy_store(
 
     copier.copy_encryption_keys().await?;
     let root = copier.source.folder().filter(|_| include_store);
-    let buckets = root
-        .map(|root| BucketMetadata::collect(root, &copier.objects))
-        .transpose()?
-        .unwrap_or_default();
+    let buckets = match root {
+        Some(root) => BucketMetadata::collect(root, &copier.objects, &mut missing).await?,
+        None => BucketMetadata::default(),
+    };
     Ok(CopyResult { reply, record_count, objects: copier.objects, buckets, missing })
 }
 
