@@ -260,7 +260,8 @@ impl TablePart {
                 let mut zip = Vec::new();
                 bytes.take(xlsx::MAX_BYTES).read_to_end(&mut zip).map_err(read_error)?;
                 self.format = TableFormat::Workbook;
-                xlsx::convert_to_csv(&zip, self.options.sheet.as_deref(), notes)?
+                let sheet = self.options.sheet.as_deref();
+                xlsx::convert_to_csv(&zip, sheet, self.options.uses_legacy_rules, notes)?
             }
             [0xd0, 0xcf, 0x11, 0xe0, ..] => {
                 return Err(

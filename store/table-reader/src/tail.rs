@@ -157,11 +157,29 @@ fn looks_like_totals(row: &TailRow, above: &[TailRow]) -> bool {
     above.len() >= 2 && (has_total_label(row) || has_outsized_numbers(row, above))
 }
 
-/// Returns the row of a saved file that [`find_data_end`] compares with the column sums, if any.
+/// Returns whether a row cannot pass as a record, whatever the sums are: it alone has a cell such
+/// as `Total`, and its numbers are far larger than those above.
+fn is_labeled_and_outsized(row: &TailRow, above: &[TailRow]) -> bool {
+    let has_label = |row: &TailRow| row.1.iter().any(|cell| is_total(cell));
+    has_label(row) && !above.iter().any(has_label) && has_outsized_numbers(row, above)
+}
+
+/// Returns whether all of a row's numbers are the means of their columns. The number of rows is
+/// derived from its line, with and without a header.
+fn has_column_means(row: &TailRow, sums: &[[f64; 2]]) -> bool {
+    (row.0.saturating_sub(2).max(2)..row.0).any(|count| {
+        let means = sums.iter().map(|pair| pair.map(|sum| sum / count as f64));
+        let checks = compare_with_sums(row, means.collect());
+        !checks.is_empty() && !checks.contains(&false)
+    })
+}
+
+/// Returns the row of a saved file that [`find_data_end`] compares with the column sums, if any,
+/// and whether it is no record even if the sums differ.
 pub(crate) fn find_totals_candidate<'a>(
     part: &TablePart,
     mut rows: &'a [TailRow],
-) -> Option<&'a TailRow> {
+) -> Option<(&'a TailRow, bool)> {
     while let [above @ .., last] = rows
         && is_footer(part, last, above)
     {
@@ -169,7 +187,8 @@ pub(crate) fn find_totals_candidate<'a>(
     }
 
     let index = last_row_before_summaries(rows)?;
-    looks_like_totals(&rows[index], &rows[..index]).then_some(&rows[index])
+    let (row, above) = (&rows[index], &rows[..index]);
+    looks_like_totals(row, above).then(|| (row, is_labeled_and_outsized(row, above)))
 }
 
 /// Returns the first line after the data, if a footer follows. `rows` are the last non-empty rows,
@@ -208,6 +227,11 @@ pub(crate) fn find_data_end(
         rows = above;
     }
 
+    let may_refuse = !must_keep_every_row(part) && !part.options.uses_legacy_rules;
+    let sums_before = |line: u64| match shared_scan {
+        Some(shared_scan) => shared_scan.column_sums(part, line),
+        None => column_sums(part, line),
+    };
     let Some(index) = last_row_before_summaries(rows) else {
         return Ok(end);
     };
@@ -217,6 +241,14 @@ pub(crate) fn find_data_end(
         let mean = rows[index + 1..]
             .iter()
             .find(|it| has_mean_label(it) && !above.iter().any(has_mean_label));
+        if let Some(mean) = mean.filter(|_| may_refuse)
+            && has_column_means(mean, &sums_before(mean.0)?)
+        {
+            return Err(format!(
+                "has the means of the other rows in line {}, expected a record: remove that line",
+                mean.0
+            ));
+        }
         notes.extend(mean.map(|(line, _)| {
             format!(
                 "line {line} is kept, although it looks like a row of means: remove it if it is one"
@@ -225,11 +257,7 @@ pub(crate) fn find_data_end(
         return Ok(end);
     }
 
-    let sums = match shared_scan {
-        Some(shared_scan) => shared_scan.column_sums(part, row.0)?,
-        None => column_sums(part, row.0)?,
-    };
-    let sum_checks = compare_with_sums(row, sums);
+    let sum_checks = compare_with_sums(row, sums_before(row.0)?);
     let matching_sums = sum_checks.iter().filter(|it| **it).count();
 
     let has_gap = row
@@ -253,6 +281,11 @@ pub(crate) fn find_data_end(
             row.0
         ));
         return Ok(Some(row.0));
+    } else if may_refuse && is_labeled_and_outsized(row, above) {
+        return Err(format!(
+            "has totals in line {} that are not the sums of the other rows: remove that line, or move it up if it is a record",
+            row.0
+        ));
     } else if matching_sums > 0 || row.1.iter().any(|cell| is_total(cell)) {
         notes.push(format!(
             "line {} is kept, although it looks like a row of totals: remove it if it is one",

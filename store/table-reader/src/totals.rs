@@ -40,12 +40,17 @@ impl TablePart {
         result.unwrap_or(false) || unquoted.last_row_matches_sums(file).unwrap_or(true)
     }
 
-    /// Returns whether the last row looks like totals, and has the sum of at least one column.
+    /// Returns whether the last row is clearly no record, or looks like totals and has the sum of
+    /// at least one column.
     fn last_row_matches_sums(&self, file: &TableSource) -> Result<bool, String> {
         let file_tail = self.read_tail(file)?;
-        let Some(row) = tail::find_totals_candidate(self, &file_tail.last_rows) else {
+        let Some((row, is_no_record)) = tail::find_totals_candidate(self, &file_tail.last_rows)
+        else {
             return Ok(false);
         };
+        if is_no_record {
+            return Ok(true);
+        }
 
         let body = self.with_data_rows(source_range(file, self.data_offset()..file_tail.offset));
         let mut sums = tail::column_sums(&body, u64::MAX)?;

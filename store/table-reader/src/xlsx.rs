@@ -205,10 +205,12 @@ fn get_by_index<'a>(items: &'a [String], index: &str) -> Option<&'a str> {
     items.get(index.parse::<usize>().ok()?).map(String::as_str)
 }
 
-/// Converts the named sheet, or else the first visible one that has cells.
+/// Converts the named sheet, or else the only visible one that has cells. The legacy rules take the
+/// first of several.
 pub(crate) fn convert_to_csv(
     zip: &[u8],
     sheet_name: Option<&str>,
+    uses_legacy_rules: bool,
     notes: &mut Vec<String>,
 ) -> Result<CsvBuffer, String> {
     let not_a_workbook =
@@ -218,6 +220,7 @@ pub(crate) fn convert_to_csv(
 
     let mut sheets = Vec::new();
     let mut epoch_offset_days = 0.0;
+    let mut needs_calculation = false;
     let mut sheet_paths = HashMap::new();
     let mut shared_strings = Vec::new();
     let mut collect_metadata = |name: &str, event: XmlEvent<'_>| match (name, event) {
@@ -232,6 +235,10 @@ pub(crate) fn convert_to_csv(
         {
             // The days between Excel's 1900 and 1904 date systems.
             epoch_offset_days = 1462.0
+        }
+        // Libraries that do not compute formulas ask the next program to do so.
+        ("calcPr", XmlEvent::Open(element)) => {
+            needs_calculation = matches!(&*attribute(element, "fullCalcOnLoad"), "1" | "true")
         }
         ("Relationship", XmlEvent::Open(element)) => {
             _ = sheet_paths.insert(attribute(element, "Id"), attribute(element, "Target"))
@@ -249,9 +256,12 @@ pub(crate) fn convert_to_csv(
 
     let formats = parse_number_formats(&read_entry("xl/styles.xml")?)?;
     let sheet_names = format_names(sheets.iter().map(|it| &it.0));
-    for (name, id) in sheets.iter().filter(|it| sheet_name.is_none_or(|name| name == it.0)) {
+    let read_sheet = |id: &String| {
         let file = sheet_paths.get(id).ok_or_else(|| corruption_message("a sheet has no file"))?;
-        let xml = read_entry(&file.strip_prefix('/').map_or(format!("xl/{file}"), String::from))?;
+        read_entry(&file.strip_prefix('/').map_or(format!("xl/{file}"), String::from))
+    };
+    for (name, id) in sheets.iter().filter(|it| sheet_name.is_none_or(|name| name == it.0)) {
+        let xml = read_sheet(id)?;
 
         // Each cell is `((row, column), text)`, and `position` is the current `(row, column)`.
         let mut cells = Vec::new();
@@ -328,6 +338,11 @@ pub(crate) fn convert_to_csv(
             ));
         } else if let Some((row, _)) = uncomputed_formulas.first().filter(|_| !has_computed_formula)
         {
+            if needs_calculation && !uses_legacy_rules {
+                return Err(format!(
+                    "has formulas that were never computed, from row {row} on: recalculate it in a spreadsheet program, and save it"
+                ));
+            }
             notes.push(format!(
                 "all formulas, from row {row} on, have the value 0: if they were never computed, open the file in a spreadsheet program, and save it"
             ));
@@ -346,8 +361,21 @@ pub(crate) fn convert_to_csv(
             return Err(format!(
                 "has more than {MAX_CELLS} cells: remove stray cells far outside the table, or save it as CSV"
             ));
-        } else if sheets.len() > 1 && sheet_name.is_none() {
+        } else if sheets.len() > 1 && sheet_name.is_none() && uses_legacy_rules {
             notes.push(format!("of the sheets {sheet_names}, only `{}` is read", excerpt(name)));
+        } else if sheet_name.is_none() {
+            for (_, later_id) in sheets.iter().skip_while(|it| it.1 != *id).skip(1) {
+                let mut has_cells = false;
+                walk_xml(&read_sheet(later_id)?, &mut |name, event| {
+                    has_cells |=
+                        name == "c" && matches!(event, XmlEvent::Close(text) if !text.is_empty());
+                })?;
+                if has_cells {
+                    return Err(format!(
+                        "has the sheets {sheet_names}, expected one table: hide or delete the other sheets, or set `sheet` in a flow"
+                    ));
+                }
+            }
         }
 
         let mut csv = CsvBuffer::default();

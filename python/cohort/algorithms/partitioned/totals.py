@@ -49,7 +49,7 @@ def check_totals(
         sum_count = max(possible_sums.total(), int(is_sum.sum()))
 
         if has_total_label(texts[-distance]):
-            may_be_totals = sum_count > 0
+            may_be_totals = sum_count > 0 or is_outsized(full_row, numbers[:-distance])
         else:
             most_may_be_sums = 2 * sum_count >= count_numbers(full_row)
             may_be_totals = most_may_be_sums and is_outsized(full_row, numbers[:-distance])

@@ -13,6 +13,14 @@ use crate::{read, read_all, read_with};
 
 /// Builds a workbook with these cells in a column `x`. Style 1 is a duration.
 pub(crate) fn build_workbook(cells: &[&str]) -> Vec<u8> {
+    build_workbook_with("", cells)
+}
+
+/// Also adds `elements` to the workbook's description. A sheet with the id 2 has the same cells.
+fn build_workbook_with(elements: &str, cells: &[&str]) -> Vec<u8> {
+    let workbook = format!("<sheet name='a' id='1'/>{elements}");
+    let relationships =
+        "<Relationship Id='1' Target='a.xml'/><Relationship Id='2' Target='a.xml'/>";
     let rows = ["<c t='str'><v>x</v></c>"].iter().chain(cells);
     let sheet = String::from_iter(rows.flat_map(|cell| ["<row>", *cell, "</row>"]));
     let styles =
@@ -21,8 +29,8 @@ pub(crate) fn build_workbook(cells: &[&str]) -> Vec<u8> {
     let mut zip = Vec::new();
     let mut central_directory = Vec::new();
     for (name, text) in [
-        ("xl/workbook.xml", "<sheet name='a' id='1'/>"),
-        ("xl/_rels/workbook.xml.rels", "<Relationship Id='1' Target='a.xml'/>"),
+        ("xl/workbook.xml", workbook.as_str()),
+        ("xl/_rels/workbook.xml.rels", relationships),
         ("xl/styles.xml", styles),
         ("xl/a.xml", sheet.as_str()),
     ] {
@@ -47,6 +55,27 @@ pub(crate) fn build_workbook(cells: &[&str]) -> Vec<u8> {
         &[0; 2],
     ]
     .concat()
+}
+
+#[test]
+fn a_table_that_would_be_misread_is_refused() {
+    let zero = "<c><f>B1*2</f><v>0</v></c>";
+    let plain = "<c><v>4</v></c>";
+    let two_sheets = build_workbook_with("<sheet name='b' id='2'/>", &[plain]);
+    for (bytes, expected_error) in [
+        (two_sheets.clone(), "hide or delete the other sheets"),
+        (build_workbook_with("<calcPr fullCalcOnLoad='1'/>", &[zero, plain]), "never computed"),
+        ("a,b\nx,1\ny,2\nz,6\nMean,3\n".into(), "the means of the other rows in line 5"),
+        ("a,b\nw,1\nx,1\ny,2\nz,6\nTotal,99\n".into(), "totals in line 6"),
+    ] {
+        let error = read_with(bytes.clone(), json!({})).expect_err(expected_error);
+        assert!(error.contains(expected_error), "{error}");
+        assert!(read_with(bytes, json!({"is_earlier": true})).is_ok(), "{expected_error}");
+    }
+
+    assert_eq!(read_with(two_sheets, json!({"sheet": "b"})).expect("read").rows, "4\n");
+    let hidden_sheet = build_workbook_with("<sheet name='b' id='2' state='hidden'/>", &[plain]);
+    assert_eq!(read_with(hidden_sheet, json!({})).expect("read").rows, "4\n");
 }
 
 #[test]
@@ -87,9 +116,9 @@ fn every_guess_produces_a_note() {
             "no century",
         ),
         (
-            "a,b\nx,1\ny,2\nz,6\nMean,3\n".into(),
+            "a,b\nx,1\ny,2\nz,6\nMean,5\n".into(),
             json!({}),
-            "x,1\ny,2\nz,6\nMean,3\n",
+            "x,1\ny,2\nz,6\nMean,5\n",
             "row of means",
         ),
         ("a,b\nx,1\ny,2\nz,6\nMax,3\n".into(), json!({}), "x,1\ny,2\nz,6\nMax,3\n", ""),
