@@ -15,7 +15,12 @@ from pathlib import Path
 import pytest
 
 from cohort.torch.errors import UsageError
-from cohort.torch.file_formats import _inspect_pack, _read_token_bytes, split_file
+from cohort.torch.file_formats import (
+    _inspect_pack,
+    _read_token_bytes,
+    find_derived_files,
+    split_file,
+)
 
 
 def read_shard(path, content):
@@ -47,6 +52,19 @@ def random_shard(extension, generator):
     newline = generator.choice(["\n", "\r\n", "\n\n"])
     encoding = generator.choice(["utf-8", "utf-8-sig"])
     return texts, newline.join(lines).encode(encoding)
+
+
+@pytest.mark.parametrize(("whole_bytes", "is_merged"), [(10, True), (11, False)])
+def test_megatrons_cache_and_merged_parts_are_derived(tmp_path, whole_bytes, is_merged):
+    parts = {"a_0_text_document.bin": 4, "a_1_text_document.bin": 6}
+    cache = "a_text_document/cache/GPTDataset_indices/1-GPTDataset-train-description.txt"
+    sizes = parts | {"a_text_document.bin": whole_bytes, "b_0.bin": 4, "b_1.bin": 6, cache: 1}
+    (tmp_path / cache).parent.mkdir(parents=True)
+    for name, size in sizes.items():
+        (tmp_path / name).write_bytes(bytes(size))
+
+    derived = find_derived_files(tmp_path, [tmp_path / name for name in sizes])
+    assert derived == {tmp_path / name for name in [cache, *(parts if is_merged else [])]}
 
 
 @pytest.mark.parametrize("extension", ["tar", "jsonl", "txt"])

@@ -5,9 +5,11 @@ import functools
 import gzip
 import io
 import json
+import re
 import struct
 import tarfile
 import zlib
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import Any
@@ -32,6 +34,8 @@ PACK_DTYPES = {1: "uint8", 2: "uint16", 4: "int32"}
 MEGATRON_HEADER = struct.Struct("<17sBQ8x")
 MEGATRON_MAGIC = b"MMIDIDX\0\0\x01\0\0\0\0\0\0\0"
 MEGATRON_DTYPES = {1: "uint8", 2: "int8", 3: "int16", 4: "int32", 5: "int64", 8: "uint16"}
+# Megatron keeps its sample order in `NAME/cache/GPTDataset_indices/`, or next to the tokens.
+MEGATRON_CACHE = re.compile(r"Dataset_indices/|cache/.*Dataset-|_indexmap_.*\.npy$")
 DTYPE_BYTES = {"uint8": 1, "int8": 1, "uint16": 2, "int16": 2, "int32": 4, "int64": 8}
 # What the standard library and PyArrow raise for a damaged file.
 READ_ERRORS = (
@@ -44,6 +48,27 @@ READ_ERRORS = (
     tarfile.TarError,
     zlib.error,
 )
+
+
+def find_derived_files(folder: Path, files: list[Path]) -> set[Path]:
+    """Returns Megatron's cache, and the parts that its `--partitions` merged into another of `files`.
+
+    The built-in algorithms follow the same rules, in `training/data/src/files/dataset_files.rs`.
+    """
+    derived = {it for it in files if MEGATRON_CACHE.search(it.relative_to(folder).as_posix())}
+    sizes = {it: it.stat().st_size for it in files if it.suffix == ".bin"}
+
+    # `NAME_0_text_document` is a part of `NAME_text_document`.
+    parts_by_whole: dict[Path, list[Path]] = defaultdict(list)
+    for file in sizes:
+        for number in re.finditer(r"_[0-9]+(?=_|\.bin$)", file.name):
+            whole_name = file.name[: number.start()] + file.name[number.end() :]
+            parts_by_whole[file.with_name(whole_name)].append(file)
+
+    for whole, parts in parts_by_whole.items():
+        if len(parts) > 1 and sum(sizes[part] for part in parts) == sizes.get(whole):
+            derived.update(parts)
+    return derived
 
 
 def split_file(

@@ -12,7 +12,7 @@ from typing import Any
 from torch.utils.data import IterableDataset
 
 from .errors import raise_usage_error, require_int
-from .file_formats import Segment, split_file
+from .file_formats import Segment, find_derived_files, split_file
 from .lanes import Lane
 from .order import derive_seed
 
@@ -27,7 +27,8 @@ class FileStream:
 
     `path` is a file, or a folder whose files match `pattern`. `read` yields the samples of one file, and defaults
     to a reader for the file's extension. Tokenized files are cut into samples of `tokens` tokens. In each epoch, the
-    files are shuffled, and so are each `shuffle` consecutive samples; 0 keeps the order.
+    files are shuffled, and so are each `shuffle` consecutive samples; 0 keeps the order. `skip_derived`
+    leaves out Megatron's cache, and the parts that it merged into another file.
     """
 
     def __init__(
@@ -38,15 +39,22 @@ class FileStream:
         pattern: str = "**/*",
         tokens: int | None = None,
         shuffle: int = 1000,
+        skip_derived: bool = True,
     ) -> None:
         self._window = require_int("shuffle", shuffle, least=0)
         tokens = None if tokens is None else require_int("tokens", tokens)
-        files = _list_files(Path(path), pattern)
+        all_files = _list_files(Path(path), pattern)
+        derived = find_derived_files(Path(path), all_files) if skip_derived else set()
+        # A pattern may select the cache on purpose.
+        files = [file for file in all_files if file not in derived] or all_files
         self._segments = [segment for file in files for segment in split_file(file, read, tokens)]
 
         listing = [(file.name, file.stat().st_size) for file in files]
         listing_hash = derive_seed(repr(listing), tokens or 0, shuffle)
         self.description = f"{len(files)} files (names, sizes and options {listing_hash:016x})"
+        # A run that began with all files quotes this when it refuses to resume.
+        if len(files) < len(all_files):
+            self.description += " without Megatron's derived files (skip_derived=False reads them)"
 
     def __call__(self, lane: Lane) -> "FileLane":
         segments = list(self._segments)
