@@ -20,7 +20,7 @@ from cohort.algorithms.object_detection.objects import Box
 from cohort.algorithms.object_detection.precision import Detection
 
 
-def write_channels(folder, contents, content_type=""):
+def write_channels(folder, contents, content_type="", selects_files=False):
     """Writes `contents` as input channels. Each path starts with its channel's name."""
     for name, content in contents.items():
         (folder / name).parent.mkdir(parents=True, exist_ok=True)
@@ -28,9 +28,20 @@ def write_channels(folder, contents, content_type=""):
         (folder / name).write_bytes(text.encode() if isinstance(text, str) else text)
 
     channels = {
-        path.name: Channel(path.name, path, content_type, False) for path in folder.iterdir()
+        path.name: Channel(path.name, path, content_type, False, selects_files)
+        for path in folder.iterdir()
     }
     return ChannelFiles(channels, "train", "notes")
+
+
+def test_a_channel_reads_the_images_and_lists_of_its_split(tmp_path):
+    images = ["train/cat/test_1.png", "train/dog/1.png", "val/cat/2.png"]
+    lists = {"notes/train.lst": "0\t1\tval/cat/2.png", "notes/val.lst": "0\t0\ttrain/dog/1.png"}
+    contents = {f"train/{name}": "image" for name in images} | lists
+    files = write_channels(tmp_path, contents, selects_files=True)
+
+    assert [files.relative(path) for path in files.split_images()] == images[:2]
+    assert [source.name for _, source, _ in files.rows()] == ["train/val/cat/2.png"]
 
 
 def recordio_record(numbers, image):

@@ -15,6 +15,14 @@ def select_files(channel: str, folder: Path, files: list[Path]) -> list[Path]:
     return [it for it in files if _as_unicode(it.relative_to(folder)) in names]
 
 
+def select_split(channel: str, folder: Path, files: list[Path], is_per_image: bool) -> list[Path]:
+    """Returns those of `files` that are in the channel's split. With a file per image, only folders name a split."""
+    names = [_as_unicode(it.relative_to(folder)) for it in files]
+    arguments = {"folder": str(folder), "names": names, "is_per_image": is_per_image}
+    selected = set(_request("select_split", channel=channel, **arguments))
+    return [file for file, name in zip(files, names, strict=True) if name in selected]
+
+
 def check_numbering(channel: str, names: Iterable[str]) -> None:
     """Exits if a file is missing from a series such as `part-00003-of-00010.csv`."""
     _request("check_numbering", channel=channel, names=[*map(_as_unicode, names)])

@@ -211,10 +211,6 @@ class Job:
         # Content types from a job file, and those of augmented manifests.
         content_types = json.loads(os.environ.get("COHORT_CONTENT_TYPES", "{}"))
 
-        # The readers of images match them with annotations and lists, which may be in any folder.
-        train_types = self.schema.get("channels", {}).get("train", {}).get("content_types", [])
-        selects_files = self.selects_files and "image/*" not in train_types
-
         channels = {}
         for name in channel_configs or sorted(os.listdir(data_dir)):
             channel_config = channel_configs.get(name, {})
@@ -225,7 +221,7 @@ class Job:
             # An instance's share of the files shows neither the splits nor the gaps.
             is_whole = name in DATA_CHANNELS and not (is_sharded and self.count > 1)
             channels[name] = Channel(
-                name, data_dir / name, content_type, is_sharded, selects_files and is_whole
+                name, data_dir / name, content_type, is_sharded, self.selects_files and is_whole
             )
         return channels
 

@@ -70,7 +70,8 @@ def read(files: ChannelFiles, is_multi_label: bool, names: dict[int, str]) -> li
 
 
 def examples_from_folders(files: ChannelFiles) -> list[Example]:
-    paths = [files.relative(path).split("/") for path in files.images]
+    images = files.split_images()
+    paths = [files.relative(path).split("/") for path in images]
     # Skip directories that only wrap the class directories.
     while len({parts[0] for parts in paths}) == 1 and min(map(len, paths)) > 2:
         paths = [parts[1:] for parts in paths]
@@ -83,5 +84,5 @@ def examples_from_folders(files: ChannelFiles) -> list[Example]:
             "with a .lst file or an augmented manifest, or RecordIO"
         )
 
-    pairs = zip(files.images, paths, strict=True)
+    pairs = zip(images, paths, strict=True)
     return [Example(files.source(path), [parts[0]]) for path, parts in pairs]

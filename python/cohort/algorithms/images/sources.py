@@ -13,6 +13,7 @@ from typing import Any, BinaryIO
 
 from ...files import InputError, decode_text
 from ...gathered import ManifestChannel
+from ..dataset_files import select_split
 from ..job import Channel
 
 IMAGE_SUFFIXES = (".jpg", ".jpeg", ".png", ".bmp", ".gif", ".tif", ".tiff", ".webp")
@@ -87,20 +88,18 @@ class ChannelFiles:
         self.channel = channels[name]
         # Set if the channel consists of a manifest and the files that it lists.
         self.gathered = ManifestChannel.find(self.channel.folder)
-        channel_files = [self.gathered.manifest] if self.gathered else self.channel.files()
-        annotation_channel_files = (
-            channels[f"{name}_{annotation_suffix}"].files()
-            if f"{name}_{annotation_suffix}" in channels
-            else []
-        )
+        channel_files = [self.gathered.manifest] if self.gathered else self.channel.all_files()
+        companion = channels.get(f"{name}_{annotation_suffix}")
+        annotation_channel_files = companion.all_files() if companion else []
 
         # Annotations come from the companion channel if there is one.
         self.notes = annotation_channel_files or channel_files
-        self.recordio_files = (
-            []
-            if annotation_channel_files
-            else [path for path in channel_files if is_recordio(path)]
+        self.notes_folder = (
+            companion.folder if companion and annotation_channel_files else self.channel.folder
         )
+        recordio_files = [] if annotation_channel_files else [*filter(is_recordio, channel_files)]
+        self.recordio_files = self.in_split(recordio_files, self.channel.folder, is_per_image=False)
+        # The images of all splits, since an annotation may refer to any folder.
         self.images = [path for path in channel_files if path.suffix.lower() in IMAGE_SUFFIXES]
         self.paths = {self.relative(path): path for path in channel_files}
         self.by_name: dict[str, list[Path]] = {}
@@ -114,7 +113,20 @@ class ChannelFiles:
         return ImageSource(f"{self.name}/{self.relative(path)}", path)
 
     def ending(self, *suffixes: str) -> list[Path]:
-        return [path for path in self.notes if path.suffix.lower() in suffixes]
+        """Returns the annotation files of the channel's split that have one of `suffixes`."""
+        paths = [path for path in self.notes if path.suffix.lower() in suffixes]
+        image_stems = {path.stem for path in self.images}
+        is_per_image = 2 * sum(path.stem in image_stems for path in paths) > len(paths)
+        return self.in_split(paths, self.notes_folder, is_per_image)
+
+    def split_images(self) -> list[Path]:
+        """Returns the images of the channel's split, for channels in which no annotation lists them."""
+        return self.in_split(self.images, self.channel.folder, is_per_image=True)
+
+    def in_split(self, paths: list[Path], folder: Path, is_per_image: bool) -> list[Path]:
+        if not self.channel.selects_files or len(paths) < 2:
+            return paths
+        return select_split(self.name, folder, paths, is_per_image)
 
     def find(self, reference: str, location: str) -> ImageSource:
         """Resolves an image path from an annotation, which often refers to another machine or to S3."""

@@ -99,7 +99,7 @@ def read(job: Job, name: str, names: dict[int, str]) -> list[Example]:
         raise DataError(f"channel {name}: expected {expected}")
 
     masks = {it.relative_to(channel.folder).with_suffix(""): it for it in files.ending(".png")}
-    for path in files.images:
+    for path in files.split_images():
         stem = Path(files.relative(path)).with_suffix("")
         # Skip masks that ended up here because the prefix `data/train` also matches `data/train_annotation`.
         if (matching_mask := masks.get(Path(*stem.parts[1:]))) and filecmp.cmp(

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use serde::Deserialize;
 use serde_json::json;
 
+use super::dataset_files::{Content, select_split};
 use super::numbering::record_missing_shards;
 use super::overlap::check_test_channel;
 use crate::channel::Channel;
@@ -16,6 +17,8 @@ use crate::findings::ChannelFindings;
 enum FilesRequest {
     /// Lists a channel's data files.
     List { channel: String, folder: PathBuf },
+    /// Selects a channel's split among some of its files, such as the images or their annotations.
+    SelectSplit { channel: String, folder: PathBuf, names: Vec<PathBuf>, is_per_image: bool },
     /// Looks for a gap in the files of a channel that is divided among hosts.
     CheckNumbering { channel: String, names: Vec<PathBuf> },
     /// See [`check_test_channel`].
@@ -40,6 +43,15 @@ fn answer(request: FilesRequest) -> Result<Vec<String>, String> {
             let paths = channel.list_files(&mut findings).map_err(|error| error.to_string())?;
             let files = Vec::from_iter(paths.iter().map(|it| channel.source().relative_name(it)));
             (name, files)
+        }
+        FilesRequest::SelectSplit { channel: name, folder, names, is_per_image } => {
+            let content = if is_per_image { Content::Images } else { Content::Rows };
+            let paths = select_split(&Channel::new(&name, &folder), content, names, &mut findings)
+                .map_err(|error| error.to_string())?;
+            if !is_per_image {
+                record_missing_shards(&paths, &[], &mut findings);
+            }
+            (name, Vec::from_iter(paths.iter().map(|path| path.display().to_string())))
         }
         FilesRequest::CheckNumbering { channel, names } => {
             record_missing_shards(&names, &[], &mut findings);
@@ -66,6 +78,19 @@ fn answer(request: FilesRequest) -> Result<Vec<String>, String> {
 mod tests {
     use super::*;
     use crate::testing::TestFolder;
+
+    #[test]
+    fn only_folders_name_the_split_of_a_file_per_image() {
+        let select = |is_per_image: bool| {
+            let request = json!({ "select_split": {
+                "channel": "train", "folder": "/data", "names": ["test.xml", "train.xml"],
+                "is_per_image": is_per_image,
+            } });
+            answer_files_request(&request.to_string())
+        };
+        assert_eq!(select(false), r#"{"files":["train.xml"]}"#);
+        assert_eq!(select(true), r#"{"files":["test.xml","train.xml"]}"#);
+    }
 
     #[test]
     fn a_table_that_cannot_be_read_is_refused() {
