@@ -20,7 +20,7 @@ use serde_json::json;
 pub use self::error::TrainingOptionsError;
 use crate::SEED_VARIABLE;
 use crate::flow::{self, Flow};
-use crate::library::CONTENT_TYPES_VARIABLE;
+use crate::library::{CONTENT_TYPES_VARIABLE, DATA_FILES_VARIABLE};
 
 /// The name of the algorithm.
 pub const ALGORITHM: &str = "automl";
@@ -140,7 +140,11 @@ impl AutoMlRequest {
             sagemaker: true,
             hyperparameters: Some(hyperparameters),
             tags: [("algorithm".to_owned(), ALGORITHM.to_owned())].into(),
-            environment: [(SEED_VARIABLE.to_owned(), self.seed.to_string())].into(),
+            environment: [
+                (SEED_VARIABLE.to_owned(), self.seed.to_string()),
+                (DATA_FILES_VARIABLE.to_owned(), "dataset".to_owned()),
+            ]
+            .into(),
             ..CommandSpec::from_module(name, MODULE, [""; 0])
         };
         if let Some(encoding) = &self.encoding {

@@ -5,7 +5,7 @@ from networks import predict_json, train_and_deploy
 from support import refused, same
 
 rows = [{"in0": [a, 0], "in1": [b], "label": int(a == b)} for a in range(4) for b in range(4)] * 20
-files = {"train/a": rows, "test/a": rows}
+files = {"train/a": rows, "test/a": rows[:16]}
 hyperparameters = {"enc0_vocab_size": 4, "enc_dim": 32}
 with train_and_deploy("object2vec", "test:accuracy", 0.99, files, **hyperparameters) as invoke:
     predictions = predict_json(invoke, {"in0": [2, 0], "in1": [2]}, {"in0": [2, 0], "in1": [3]})

@@ -41,6 +41,7 @@ from .autopilot import Autopilot
 from .forecast import prepared as forecast
 from .measures import MINIMIZED_METRICS
 from .prepared import PreparedData, prepare, prepare_table
+from .table_files import table_folder
 
 if TYPE_CHECKING:
     from .training import TrainingResult
@@ -269,7 +270,7 @@ def train(job: Job, scratch: Path) -> None:
         )
 
     paths = {
-        "source" if name == "train" else name: channel.folder
+        "source" if name == "train" else name: table_folder(job, channel, scratch)
         for name, channel in job.channels.items()
     }
     settings["encodings"] = {

@@ -17,6 +17,7 @@ from ...table import spellings
 from ..job import Job
 from . import LABELS_FILE, checkpoint, documents
 from .prepared import MEMORY_MIB
+from .table_files import table_folder
 
 FEATURE_SPEC_CHANNEL = "feature_specification"
 FEATURE_NAMES_KEY = "FeatureAttributeNames"
@@ -68,7 +69,7 @@ class Autopilot:
     def __init__(self, job: Job, scratch: Path) -> None:
         """Profiles the table, and converts the feature specification into job settings."""
         self.job = job
-        self.source = job.channels["train"].folder
+        self.source = table_folder(job, job.channels["train"], scratch)
         # A flow is a list of data preparation steps. This one has no steps, and only reads the table.
         settings, flow = job.settings, {"target": job.settings["target"], "source": {}}
         if checkpoint.began_with_plain_files(job, self.source):
