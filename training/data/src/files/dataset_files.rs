@@ -18,8 +18,17 @@ use crate::error::DataError;
 use crate::findings::ChannelFindings;
 
 /// The stems of files that describe a dataset, whatever their extension.
-const DESCRIPTION_NAMES: [&str; 7] =
-    ["readme", "license", "licence", "_success", "_metadata", "_common_metadata", "sha256sums"];
+const DESCRIPTION_NAMES: [&str; 9] = [
+    "readme",
+    "license",
+    "licence",
+    "_success",
+    "_metadata",
+    "_common_metadata",
+    "md5sums",
+    "sha1sums",
+    "sha256sums",
+];
 /// The stems of a tokenizer's files, and of those that Hugging Face's `datasets` writes.
 const COMPANION_NAMES: [&str; 9] = [
     "tokenizer",
@@ -33,6 +42,9 @@ const COMPANION_NAMES: [&str; 9] = [
     "dataset_dict",
 ];
 const MARKER_EXTENSIONS: [&str; 4] = ["crc", "done", "md5", "sha256"];
+/// Files with these extensions often accompany images, and are never images themselves.
+const ANNOTATION_EXTENSIONS: [&str; 10] =
+    ["json", "txt", "md", "xml", "idx", "lst", "cls", "yaml", "yml", "py"];
 /// The extensions of files that hold tokens.
 pub(crate) const SHARD_EXTENSIONS: [&str; 3] = ["pack", "bin", "idx"];
 /// The extensions of files that hold a corpus, whether or not it can be read.
@@ -85,6 +97,11 @@ pub(crate) fn is_metadata(path: &Path) -> bool {
     let is_marker = has_extension(path, &MARKER_EXTENSIONS);
     !has_extension(path, &SHARD_EXTENSIONS)
         && (is_description || is_companion || is_marker || is_megatron_cache(path))
+}
+
+/// Returns whether a file's name says that it holds no images, although it may lie among them.
+pub(crate) fn accompanies_images(path: &Path) -> bool {
+    is_metadata(path) || has_extension(path, &ANNOTATION_EXTENSIONS)
 }
 
 /// Megatron keeps its sample order in `NAME/cache/GPTDataset_indices/`, or next to the tokens.

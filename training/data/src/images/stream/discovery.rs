@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use crate::channel::Channel;
 use crate::error::DataError;
-use crate::files::dataset_files::{Content, select_split};
+use crate::files::dataset_files::{Content, accompanies_images, is_metadata, select_split};
 use crate::files::shard_reader::ShardReader;
 use crate::files::source::has_extension;
 use crate::files::streamed::StreamedFiles;
@@ -15,9 +15,6 @@ use crate::findings::ChannelFindings;
 use crate::images::encoded_images::{SIGNATURE_BYTES, has_image_extension, has_image_signature};
 use crate::images::tables::{is_table, natural_sort_key};
 
-/// Files with these extensions often accompany images, and are never images themselves.
-const METADATA_EXTENSIONS: [&str; 10] =
-    ["json", "txt", "md", "xml", "idx", "lst", "cls", "yaml", "yml", "py"];
 /// This many image files are the dataset, even next to the archive that they came from.
 const MANY_IMAGES: usize = 1000;
 /// How many files are checked for an image signature at a time.
@@ -75,14 +72,6 @@ impl FileKind {
     }
 }
 
-fn is_metadata(path: &Path) -> bool {
-    let name = path.file_name().unwrap_or_default();
-    let known_names =
-        ["readme", "license", "licence", "_success", "sha256sums", "md5sums", "sha1sums"];
-    has_extension(path, &METADATA_EXTENSIONS)
-        || known_names.iter().any(|known| name.eq_ignore_ascii_case(known))
-}
-
 /// Returns whether any file is named like an image, or like a shard that may hold images.
 pub(crate) fn has_image_names(files: &dyn StreamedFiles) -> bool {
     (0..files.file_count()).any(|file| FileKind::from_name(&files.file_path(file)).is_some())
@@ -95,8 +84,9 @@ pub fn holds_only_image_archives(channel: &Channel<'_>, files: &Arc<dyn Streamed
     }
 
     let paths = (0..files.file_count()).map(|file| files.file_path(file));
-    let mut data_paths =
-        paths.filter(|path| !path.ancestors().any(is_hidden) && !is_metadata(path)).peekable();
+    let mut data_paths = paths
+        .filter(|path| !path.ancestors().any(is_hidden) && !accompanies_images(path))
+        .peekable();
     data_paths.peek().is_some()
         && data_paths.all(|path| FileKind::from_name(&path).is_some_and(FileKind::is_archive))
 }
@@ -119,9 +109,11 @@ pub(super) fn discover(
             && path.extension().is_some_and(|it| it == "xz" || it == "zstd")
         {
             unknown_files.push(file);
+        } else if !channel.uses_earlier_rules && !has_image_extension(&path) && is_metadata(&path) {
+            other_files.push(file);
         } else if let Some(kind) = FileKind::from_name(&path) {
             files_by_kind.entry(kind).or_default().push(file);
-        } else if is_metadata(&path) || is_table(&path) {
+        } else if accompanies_images(&path) || is_table(&path) {
             other_files.push(file);
         } else {
             unknown_files.push(file);
