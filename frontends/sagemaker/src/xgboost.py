@@ -313,7 +313,7 @@ def train():
     # Validation comes last, because it is what stops the training.
     names = sorted(channels.keys() - {"model", "code"}, key=lambda name: (name == "validation", name != "train", name))
     is_partitioned = should_partition(JOB, given.get("data_loading"), gather, has_whole_table_checkpoint)
-    check_numbered_files(JOB, gather)
+    check_numbered_files(JOB, gather, is_partitioned)
     tables = (PartitionedData if is_partitioned else Data)(JOB, given, gather)
     data = {name: read(name, channels[name].content_type or channels["train"].content_type, tables) for name in names}
     has_folds = "_kfold" in given

@@ -194,7 +194,7 @@ def test_missing_numbered_files_are_refused(tmp_path, numbers, other_share, expe
     job = SimpleNamespace(count=2, channels={"train": channel}, selects_files=True)
 
     def check() -> None:
-        check_numbered_files(job, lambda own_share: [own_share, other_share])
+        check_numbered_files(job, lambda own_share: [own_share, other_share], is_partitioned=False)
         channel.files()
 
     if expected is None:

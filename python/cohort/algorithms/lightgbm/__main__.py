@@ -193,7 +193,7 @@ def train(job: Job) -> None:
     is_partitioned = should_partition(
         job, data_loading, peers.gather, lambda: has_whole_table_checkpoint(job)
     )
-    check_numbered_files(job, peers.gather)
+    check_numbered_files(job, peers.gather, is_partitioned)
     problem_class = PartitionedProblem if is_partitioned else trees.TabularProblem
     problem = problem_class(job, implied_label_kind, peers.gather)
 

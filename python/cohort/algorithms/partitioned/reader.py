@@ -60,9 +60,10 @@ def should_partition(
     return True
 
 
-def check_numbered_files(job: Job, gather: tables.Gather) -> None:
+def check_numbered_files(job: Job, gather: tables.Gather, is_partitioned: bool) -> None:
     """Exits if a numbered file is missing from a channel that the instances have divided."""
-    if not job.selects_files or job.count == 1:
+    # In a job of an earlier release, an instance that is not upgraded yet gathers the names of partitioned tables.
+    if job.count == 1 or not (job.selects_files or is_partitioned):
         return
 
     for name, channel in sorted(job.channels.items()):
@@ -72,7 +73,7 @@ def check_numbered_files(job: Job, gather: tables.Gather) -> None:
         paths = [it for it in channel.all_files() if "-of-" in it.name]
         own_names = [str(path.relative_to(channel.folder)) for path in paths]
         names = [it for share in gather(own_names) for it in share]
-        if len(names) > 1:
+        if job.selects_files and len(names) > 1:
             check_numbering(name, names)
 
 
