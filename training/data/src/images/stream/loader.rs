@@ -11,6 +11,7 @@ use super::catalog::{
     CatalogSummary, FetchedImage, ImageCatalog, PendingChunk, fetch_in_background,
 };
 use super::holdout::{ImageSelection, spread_evenly};
+use super::shards::MAX_GAP_BYTES;
 use crate::dataset::{IMAGE_CHUNK_BYTES, SampleStream, samples_per_chunk};
 use crate::error::DataError;
 use crate::images::decoding::{TargetFormat, convert_to_pixels, decode};
@@ -113,8 +114,7 @@ impl ImageStream {
         };
         let held_out: Arc<[u64]> = spread_evenly(held_out_count, total).collect();
         let others = ImageSelection::AllExcept(Arc::clone(&held_out));
-        // The held-out images are far apart, so each is a chunk of its own, unless they are read
-        // in order.
+        // The held-out images are far apart, so each is a chunk of its own.
         Some([
             select(others, total - held_out_count, self.chunk_samples),
             select(ImageSelection::Only(held_out), held_out_count, 1),
@@ -148,6 +148,10 @@ impl ImageStream {
         }
         let spanned_images = self.decoder.selection.channel_image(self.sample_count() - 1) + 1;
         let sample_bytes = (self.mean_image_bytes * spanned_images).div_ceil(self.sample_count());
+        // Fetching across wider gaps would read most of the training data for each validation.
+        if sample_bytes > self.mean_image_bytes + MAX_GAP_BYTES {
+            return self.chunk_samples;
+        }
         self.chunk_samples.max(IMAGE_CHUNK_BYTES / sample_bytes)
     }
 

@@ -18,7 +18,7 @@ use crate::images::tables::natural_sort_key;
 /// How many summaries are in memory at a time.
 const SUMMARY_BATCH_SIZE: usize = 64;
 /// Two images share a request if at most this much other data lies between them.
-const MAX_GAP_BYTES: u64 = 16 << 10;
+pub(super) const MAX_GAP_BYTES: u64 = 16 << 10;
 /// About what a tar file adds to each sample. It is counted for all formats, so that the sample
 /// order does not depend on the format.
 const SAMPLE_OVERHEAD_BYTES: u64 = 4 << 10;
