@@ -76,8 +76,8 @@ fn an_external_model_is_imported_served_and_fine_tuned() {
     let data_report = run_cli(&["data", "check", job.to_str().expect("UTF-8")]).expect_code(0);
     assert_eq!(
         data_report.last_json()["tokens"],
-        9 * "fn\nstep\n".len(),
-        "as the template has them"
+        9 * "fn\nstep\n\0".len(),
+        "as the template has them, with a byte-level model's end token"
     );
 
     // Importing also works while the cluster is stopped.

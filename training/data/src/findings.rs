@@ -16,6 +16,9 @@ const MAX_SKIPPED_ONE_IN: u64 = 100;
 /// Keeps the job's record small if each of many parts has a note or warning of its own.
 const MAX_MERGED_LINES: usize = 100;
 
+pub(crate) const UNKNOWN_CHARACTER_WARNING: &str =
+    "characters for which the tokenizer has no token are dropped";
+
 /// A builder for a [`ChannelReport`].
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
@@ -121,9 +124,7 @@ impl ChannelFindings {
     /// Warns about a character that the tokenizer dropped, if there is one.
     pub(crate) fn warn_unknown_character(&mut self, character: Option<char>) {
         if let Some(character) = character {
-            self.warn(format!(
-                "characters for which the tokenizer has no token are dropped, such as {character:?}"
-            ));
+            self.warn(format!("{UNKNOWN_CHARACTER_WARNING}, such as {character:?}"));
         }
     }
 

@@ -50,6 +50,7 @@ pub use table_reader::parquet::field_to_f32 as parquet_number;
 pub use text::DOCUMENT_SEPARATOR;
 pub use text::conversation::{Conversation, Message, MessagesError, is_blank, read_messages};
 pub use text::crates::{find_crate_sources, read_crate_names};
+pub use text::examples::UNLEARNABLE_DATA_WARNINGS;
 pub use text::layout::{ChatRenderer, RenderScope, SpecialTokens, TextLayout};
 pub use text::loss_masking::FineTuningOptions;
 pub use text::packer::open_tokenizer;

@@ -40,7 +40,12 @@ pub(super) fn fine_tuning_options<'a>(
         Some(_) => "this is the model's maximum context length",
     };
 
-    if tokenizer.json().is_none() && special_tokens.ends.is_empty() {
+    // An exported byte-level model has a tokenizer.json. Jobs from before `unlearnable_data` existed
+    // did not end its responses, and must resume on the same tokens.
+    let is_exported_byte_level = spec.hyperparameters.contains_key("unlearnable_data")
+        && tokenizer.vocabulary_size() == 256
+        && tokenizer.encode("\0").is_ok_and(|tokens| tokens == BYTE_END_TOKENS);
+    if (tokenizer.json().is_none() || is_exported_byte_level) && special_tokens.ends.is_empty() {
         special_tokens.ends = BYTE_END_TOKENS;
     }
     Ok(Some(FineTuningOptions {
@@ -290,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn warns_about_unused_data_with_line_numbers() {
+    fn unused_data_is_refused_or_reported_with_line_numbers() {
         let conversation = |contents: &[&str]| json!({"messages": messages(contents)});
         let with_extra_key =
             |key: &str, value: &str| json!({"messages": messages(&["1", "2"]), key: value});
@@ -358,7 +363,13 @@ mod tests {
             let overrides = [
                 ("loss_on", Some(HyperparameterValue::Text(loss_on.into()))),
                 ("sequence_length", Some(HyperparameterValue::Integer(8))),
+                ("unlearnable_data", Some(HyperparameterValue::Text("allow".into()))),
             ];
+            let refusal = open(template, &row.to_string(), &overrides[..2]).err();
+            let is_unlearnable = expected.starts_with("drops") || expected.starts_with("begins");
+            assert_eq!(refusal.is_some(), is_unlearnable, "{row}: {refusal:?}");
+            assert!(refusal.is_none_or(|it| it.contains(expected) && it.contains("line 1")));
+
             let problem = open(template, &row.to_string(), &overrides).expect("opens");
             let mut warnings = TrainingTask::Network(problem).reports().remove(0).warnings;
             warnings.retain(|warning| warning.ends_with("a.jsonl line 1"));
@@ -368,12 +379,23 @@ mod tests {
     }
 
     #[test]
-    fn lora_warns_about_an_untrained_end_token() {
+    fn lora_refuses_an_untrained_end_token_only_in_new_jobs() {
         let row = json!({"messages": messages(&["1", "2"])}).to_string();
         for (duplicate_byte, rank, expects_warning) in
             [(b'#', 2, true), (b'#', 0, false), (b'$', 2, false)]
         {
-            let overrides = [("lora_rank", Some(HyperparameterValue::Integer(rank)))];
+            let overrides = [
+                ("lora_rank", Some(HyperparameterValue::Integer(rank))),
+                ("unlearnable_data", None),
+            ];
+            let new_job = open_with_duplicate_embedding(
+                PLAIN_TEMPLATE,
+                &row,
+                &overrides[..1],
+                duplicate_byte,
+            );
+            assert_eq!(new_job.is_err(), expects_warning);
+
             let problem =
                 open_with_duplicate_embedding(PLAIN_TEMPLATE, &row, &overrides, duplicate_byte)
                     .expect("opens");

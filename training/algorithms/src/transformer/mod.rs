@@ -22,6 +22,7 @@ mod peft;
 mod settings;
 mod special_tokens;
 mod tuning;
+mod unlearnable;
 mod untrained_tokens;
 pub(crate) mod writer;
 
@@ -245,8 +246,12 @@ impl Algorithm for Transformer {
             warnings.into_iter().for_each(|warning| train.warn(warning));
         }
 
+        unlearnable::check(spec, &datasets.train)?;
+
+        let response_end = layout.tuning.filter(|_| datasets.train[0].is_packed());
+        let response_end = response_end.and_then(|it| it.special_tokens.ends.first().copied());
         let separator = datasets.train.iter().find_map(TokenDataset::separator_token);
-        parameters.add_end_token(separator.filter(|_| !joins_plain_text));
+        parameters.add_end_token(separator.or(response_end).filter(|_| !joins_plain_text));
 
         let (train, validation) = datasets.mix(spec);
         Ok(TrainingTask::Network(NetworkProblem {

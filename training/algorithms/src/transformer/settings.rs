@@ -99,6 +99,12 @@ pub(super) fn schema() -> AlgorithmSchema {
              sequence_length. A job that starts from a model uses at least 2048, if the model's \
              context allows.",
         ),
+        choice(
+            "unlearnable_data",
+            &["refuse", "allow"],
+            "For data that the model would not learn, such as reasoning that its chat template \
+             drops. refuse: the job fails before it trains; allow: it only warns.",
+        ),
         validation_fraction(),
     ];
     hyperparameters.extend(lora::hyperparameters());

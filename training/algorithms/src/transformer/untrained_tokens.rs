@@ -23,6 +23,8 @@ const NORM_SAMPLE_SIZE: usize = 255;
 /// Limits how many tokens are compared with the whole vocabulary.
 const MAX_CHECKED_TOKENS: usize = 64;
 
+pub(super) const UNTRAINED_TOKEN_WARNING: &str = "the model has not been trained on the token";
+
 /// Checks the end tokens and added tokens that occur as training targets in `data`. Returns a
 /// warning for each token that the frozen `base` cannot distinguish from others.
 pub(super) fn untrained_token_warnings(
@@ -60,10 +62,9 @@ pub(super) fn untrained_token_warnings(
             "which appears in the responses"
         };
         format!(
-            "the model has not been trained on the token `{name}`: its output layer cannot \
-             distinguish it from {similar_count} other tokens, and LoRA does not change that \
-             layer. It will not learn to generate this token, {consequence}: train all weights \
-             (lora_rank = 0), or start from the model's chat version"
+            "{UNTRAINED_TOKEN_WARNING} `{name}`: its output layer cannot distinguish it from \
+             {similar_count} other tokens, and LoRA does not change that layer. It will not learn \
+             to generate this token, {consequence}"
         )
     };
     Ok(target_tokens

@@ -14,12 +14,31 @@ use crate::dataset::{BlockInput, Microbatch, SequencePacking};
 use crate::error::DataError;
 use crate::files::limits::MAX_CHANNEL_BYTES;
 use crate::files::source::DataSource;
-use crate::findings::ChannelFindings;
+use crate::findings::{ChannelFindings, UNKNOWN_CHARACTER_WARNING};
 use crate::text::layout::TextDocument;
-use crate::text::loss_masking::{FineTuningOptions, TrainingSequence};
+use crate::text::loss_masking::{
+    DROPPED_TOOL_CALL_WARNING, FineTuningOptions, TRUNCATED_RESPONSE_WARNING, TrainingSequence,
+    UNCLOSED_REASONING_WARNING,
+};
 
 /// Text is checked for unknown characters in batches of this size.
 const BATCH_BYTES: usize = 1 << 20;
+
+const NO_END_TOKEN_WARNING: &str =
+    "responses are not terminated: the tokenizer has no known end token";
+
+/// How the warnings begin that mean a model would not learn what the data say, each with a remedy.
+pub const UNLEARNABLE_DATA_WARNINGS: [(&str, &str); 5] = [
+    (NO_END_TOKEN_WARNING, "set hyperparameters.end_token"),
+    (
+        TRUNCATED_RESPONSE_WARNING,
+        "remove that part from the data, or import the model with a chat_template.jinja that keeps \
+         it; if only earlier turns lose it, set hyperparameters.loss_on = \"answers\"",
+    ),
+    (DROPPED_TOOL_CALL_WARNING, "import the model with a chat_template.jinja that writes the call"),
+    (UNCLOSED_REASONING_WARNING, "begin such responses with <think></think>"),
+    (UNKNOWN_CHARACTER_WARNING, "replace those characters, or use another tokenizer"),
+];
 
 /// The training sequences built from one data row.
 type Example = Vec<Arc<TrainingSequence>>;
@@ -107,7 +126,7 @@ impl<'a> ExampleCollector<'a> {
         self.check_characters();
         findings.warn_unknown_character(self.first_unknown_char);
         if tuning.special_tokens.ends.is_empty() {
-            findings.warn("responses are not terminated: the tokenizer has no known end token");
+            findings.warn(NO_END_TOKEN_WARNING);
         }
 
         let token_sequences = || self.examples.iter().flatten();

@@ -21,15 +21,14 @@ const KNOWN_ROLES: [&str; 6] = ["assistant", "system", "developer", "user", "too
 /// Rendered in place of a response, to find where the template puts it.
 const RESPONSE_PLACEHOLDER: &str = "cohortanswer";
 
-const TRUNCATED_RESPONSE_WARNING: &str = "the chat template drops part of a response, such as its reasoning, so that \
-                   part is not trained on (import the model with a chat_template.jinja that keeps \
-                   it)";
-const DROPPED_TOOL_CALL_WARNING: &str =
+pub(super) const TRUNCATED_RESPONSE_WARNING: &str = "the chat template drops part of a response, \
+    such as its reasoning, so that part is not trained on";
+pub(super) const DROPPED_TOOL_CALL_WARNING: &str =
     "the chat template leaves out a call to a tool, so that call is not trained on";
 const DROPPED_NAME_WARNING: &str = "the chat template leaves out the assistant's `name`";
-const UNCLOSED_REASONING_WARNING: &str = "the chat template begins every response with a reasoning block, but \
-                          this response does not close it with </think>, so the model will not \
-                          learn to answer after it";
+pub(super) const UNCLOSED_REASONING_WARNING: &str = "the chat template begins every response with \
+    a reasoning block, but this response does not close it with </think>, so the model will not \
+    learn to answer after it";
 const UNPROMPTED_RESPONSE_WARNING: &str =
     "a response before the first user message is not trained on";
 const TRAILING_MESSAGES_WARNING: &str = "the messages after the last response are not trained on";

@@ -155,6 +155,12 @@ fn pack_with_layout(
         progress(processed_bytes, total_bytes);
     }
     packer.finish(&mut findings)?;
+    if let Some(character) = packer.first_unknown_char.filter(|_| !allow_skipped) {
+        return Err(DataError::Mismatch(format!(
+            "the tokenizer has no token for some characters, such as {character:?}: replace them, \
+             use another tokenizer, or pass --allow-skipped to drop them"
+        )));
+    }
 
     let document_count = packer.document_count;
     let bytes = packer.bytes;
@@ -537,7 +543,7 @@ mod tests {
     }
 
     #[test]
-    fn characters_without_a_token_get_a_warning() {
+    fn characters_without_a_token_are_refused() {
         let folder = tempfile::tempdir().expect("a folder");
         let [text, json, output] =
             ["a.rs", "t.json", "a.pack"].map(|name| folder.path().join(name));
@@ -545,9 +551,8 @@ mod tests {
         let tokenizer_json = r#"{"model": {"type": "BPE", "vocab": {"a": 0}, "merges": []}}"#;
         std::fs::write(&json, tokenizer_json).expect("writes");
 
-        let channel_report =
-            run_pack(&[&text], &output, Some(&json)).expect("packs").channel_report;
-        assert!(channel_report.warnings.concat().ends_with("such as 'ü'"), "{channel_report}");
+        let error = run_pack(&[&text], &output, Some(&json)).expect_err("refused");
+        assert!(error.contains("such as 'ü'") && !output.exists(), "{error}");
     }
 
     #[test]
