@@ -32,6 +32,9 @@ const ADAPTER_FILES: [&str; 3] =
 /// The file in which `transformers` saves the chat template for tool use.
 pub const TOOL_TEMPLATE_FILE: &str = "additional_chat_templates/tool_use.jinja";
 
+/// The file in which older versions of `transformers` save a processor's chat template.
+pub const JSON_TEMPLATE_FILE: &str = "chat_template.json";
+
 /// The files that indicate pickled PyTorch weights, either single-file or sharded.
 pub const PICKLE_FILES: [&str; 2] = ["pytorch_model.bin", "pytorch_model.bin.index.json"];
 /// The error message for a model that has only pickled weights.
@@ -108,17 +111,6 @@ pub fn open_folder(folder: &Path) -> Result<ExternalModel, AlgorithmError> {
     let generation_config = generation_config.unwrap_or_else(|| config.clone());
 
     let [chat_template, tool_template] = config_files.chat_templates()?;
-    if chat_template.is_none()
-        && (tool_template.is_some() || tokenizer_config["chat_template"].is_array())
-    {
-        import_warnings
-            .push("none of the chat templates is called `default`, so none is used".into());
-    } else if chat_template.is_none() && folder.join("chat_template.json").exists() {
-        import_warnings.push(
-            "chat_template.json is not used: save its template as chat_template.jinja".into(),
-        );
-    }
-
     let tokenizer = config_files.read_text("tokenizer.json")?;
     let tensors = Box::new(tensors);
     Ok(ExternalModel {
@@ -179,7 +171,7 @@ impl ConfigFiles<'_> {
     }
 
     /// Returns the `default` and `tool_use` chat templates. As in `transformers`, template files
-    /// override the tokenizer config.
+    /// override the tokenizer config. A model's only template is its default, whatever its name.
     pub(crate) fn chat_templates(&self) -> Result<[Option<String>; 2], AlgorithmError> {
         let files = [self.read_text("chat_template.jinja")?, self.read_text(TOOL_TEMPLATE_FILE)?];
         if files[0].is_some() {
@@ -187,7 +179,12 @@ impl ConfigFiles<'_> {
         }
 
         let [_, tool_template_file] = files;
-        let config = self.read_json("tokenizer_config.json")?;
+        let mut file_name = "tokenizer_config.json";
+        let mut config = self.read_json(file_name)?;
+        if config["chat_template"].is_null() {
+            file_name = JSON_TEMPLATE_FILE;
+            config = self.read_json(file_name)?;
+        }
         let configured_templates = &config["chat_template"];
         let template_named = |name: &str| {
             let list_entry = configured_templates
@@ -200,7 +197,23 @@ impl ConfigFiles<'_> {
         };
         let default =
             configured_templates.as_str().map(str::to_owned).or_else(|| template_named("default"));
-        Ok([default, tool_template_file.or_else(|| template_named("tool_use"))])
+        if default.is_some() {
+            return Ok([default, tool_template_file.or_else(|| template_named("tool_use"))]);
+        }
+
+        let listed = configured_templates.as_array().into_iter().flatten();
+        let keyed = configured_templates.as_object().into_iter().flat_map(|map| map.values());
+        let values = listed.map(|entry| &entry["template"]).chain(keyed);
+        let texts = values.filter_map(Value::as_str).map(str::to_owned);
+        let mut templates = Vec::from_iter(texts.chain(tool_template_file));
+        if templates.len() > 1 {
+            return Err(AlgorithmError::model_file(
+                self.0.join(file_name),
+                "has several chat templates, but none is called `default`: save the one to use as \
+                 chat_template.jinja",
+            ));
+        }
+        Ok([templates.pop(), None])
     }
 }
 

@@ -88,24 +88,16 @@ impl ExternalModel {
             .collect()
     }
 
-    /// Returns a warning if prompts will get different special tokens than the tokenizer files
-    /// specify.
+    /// Returns a warning if the tokenizer files disagree about the start token.
     fn prompt_token_warning(&self) -> Option<String> {
         let tokenizer = TextTokenizer::from_json(self.tokenizer.as_ref()?).ok()?;
-        let settings = &self.tokenizer_config;
         let adds_start_token = tokenizer.added_start_token().is_some();
-        let problem = if settings["add_bos_token"] == !adds_start_token {
-            "`add_bos_token` contradicts tokenizer.json"
-        } else if tokenizer.adds_other_special_tokens() || settings["add_eos_token"] == true {
-            "the tokenizer's settings add an end token or other tokens to every text"
-        } else {
-            return None;
-        };
-
-        Some(format!(
-            "{problem}: prompts get {} start token",
-            if adds_start_token { "only the" } else { "no" }
-        ))
+        (self.tokenizer_config["add_bos_token"] == !adds_start_token).then(|| {
+            format!(
+                "`add_bos_token` contradicts tokenizer.json: prompts get {} start token",
+                if adds_start_token { "the" } else { "no" }
+            )
+        })
     }
 
     /// Returns the default temperature and `top_k`.

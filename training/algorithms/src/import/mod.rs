@@ -22,7 +22,7 @@ use crate::error::AlgorithmError;
 pub use crate::transformer::check_config;
 use folder::open_folder;
 pub(crate) use folder::{ConfigFiles, FolderTensors};
-pub use folder::{PICKLE_FILES, PICKLE_ONLY_MESSAGE, TOOL_TEMPLATE_FILE};
+pub use folder::{JSON_TEMPLATE_FILE, PICKLE_FILES, PICKLE_ONLY_MESSAGE, TOOL_TEMPLATE_FILE};
 pub(crate) use generation::unsupported_generation_settings;
 use gguf::open_gguf;
 pub use index::check_index_exists;

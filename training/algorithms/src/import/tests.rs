@@ -234,6 +234,40 @@ fn import_preserves_tensors_and_special_tokens() {
     );
 }
 
+#[test]
+fn an_only_template_and_an_appended_end_token_are_used() {
+    let mut architecture = TINY;
+    architecture.vocabulary = 257;
+    let model = architecture.build_model(0.0);
+    let weights = to_weight_file(&model, &perturbed_params(&model, 0.1));
+    let parameters = json!({ "architecture": architecture, "tokenizer": byte_level_json() });
+    let folder = tempfile::tempdir().expect("a folder");
+    let folder = folder.path();
+    export(folder, &ModelDescriptor::new("transformer", &parameters), &weights);
+
+    let import_with = |name: &str, document: serde_json::Value| {
+        std::fs::write(folder.join(name), document.to_string()).expect("written");
+        import(folder).map(|it| it.0.parameters).map_err(|error| error.to_string())
+    };
+
+    let imported = import_with("chat_template.json", json!({ "chat_template": "a" }));
+    assert_eq!(imported.expect("imports")["chat_template"], "a");
+    let list = [json!({"name": "x", "template": "b"}), json!({"name": "y", "template": "c"})];
+    let error = import_with("tokenizer_config.json", json!({ "chat_template": list }));
+    assert!(error.expect_err("ambiguous").contains("none is called `default`"));
+    let imported = import_with("tokenizer_config.json", json!({ "chat_template": [list[0]] }));
+    assert_eq!(imported.expect("imports")["chat_template"], "b");
+
+    let mut tokenizer: serde_json::Value = json_with_start_token().parse().expect("JSON");
+    let [token, text] = [0, 1].map(|index| tokenizer["post_processor"]["single"][index].clone());
+    tokenizer["post_processor"]["single"] = json!([text, token]);
+    let imported = import_with("tokenizer.json", tokenizer.clone());
+    assert_eq!(imported.expect("imports")["end_tokens"], json!([256]));
+    tokenizer["post_processor"]["single"] = json!([token, token, text]);
+    let error = import_with("tokenizer.json", tokenizer).expect_err("two start tokens");
+    assert!(error.contains("adds several tokens"), "{error}");
+}
+
 /// Downloads a model from the Hugging Face Hub. Returns its folder and a Python interpreter that
 /// has `transformers`.
 fn download_model(name: &str) -> Option<(PathBuf, String)> {

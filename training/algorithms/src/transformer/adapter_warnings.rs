@@ -23,7 +23,7 @@ const KNOWN_TENSOR_PREFIXES: [&str; 6] =
 /// training.
 #[rustfmt::skip]
 const KNOWN_FILE_PREFIXES: [&str; 21] = [
-    ".", "LICENSE", "README", "adapter_config.json", "added_tokens.json", "all_results", "chat_template.jinja", "cohort.json",
+    ".", "LICENSE", "README", "adapter_config.json", "added_tokens.json", "all_results", "chat_template.", "cohort.json",
     "config.json", "eval_results", "events.out.", "generation_config.json", "merges.txt", "special_tokens_map.json", "tokenizer.json",
     "tokenizer.model", "tokenizer_config.json", "train_results", "trainer_", "training_", "vocab.json",
 ];
@@ -87,7 +87,7 @@ pub(super) fn for_folder(folder: &Path, model: &TransformerConfig) -> UnusedAdap
             ["tokenizer.model", "vocab.json", "added_tokens.json"].contains(&name.as_str());
         if has_tensors && !is_known {
             mismatches.push(format!("the weights in {name} are not used"));
-        } else if name == "chat_template.json" || (is_tokenizer && !has_tokenizer_json) {
+        } else if is_tokenizer && !has_tokenizer_json {
             mismatches.push(format!(
                 "{name} is not used: the model's tokenizer and chat template are used instead"
             ));

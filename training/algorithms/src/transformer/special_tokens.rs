@@ -26,6 +26,14 @@ pub(super) fn resolve_special_tokens(
     let mut tokens_by_role = named_tokens(tokenizer_config);
     let tokenizer =
         load_tokenizer_with_added_tokens(tokenizer_json, tokenizer_config, &tokens_by_role)?;
+    if tokenizer.adds_other_special_tokens() {
+        return Err(AlgorithmError::model_file(
+            "tokenizer.json",
+            "adds several tokens before or after every text, expected at most one start and one \
+             end token: remove the others from its `post_processor`, and write them in prompts or \
+             in the chat template",
+        ));
+    }
     tokens_by_role.retain(|_, token| tokenizer.token_to_id(token).is_some());
 
     let id_for_role =
@@ -45,8 +53,11 @@ pub(super) fn resolve_special_tokens(
     let [generation_eos_ids, mut model_eos_ids] = configured_ids("eos_token_id")?;
     model_eos_ids.retain(|&token| generation_eos_ids.is_empty() || tokenizer.is_special(token));
     let mut end_tokens = Vec::new();
-    for token in id_for_role("eos_token").into_iter().chain(generation_eos_ids).chain(model_eos_ids)
-    {
+    let configured_ends =
+        id_for_role("eos_token").into_iter().chain(generation_eos_ids).chain(model_eos_ids);
+    // A token that the tokenizer appends ends documents and responses. A prompt must not get it,
+    // because the model would begin another text.
+    for token in configured_ends.chain(tokenizer.added_end_token()) {
         if !end_tokens.contains(&token) {
             end_tokens.push(token);
         }

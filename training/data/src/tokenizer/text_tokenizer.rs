@@ -27,6 +27,7 @@ pub(super) enum TokenizerKind {
         text: String,
         vocabulary: usize,
         start: Option<u32>,
+        end: Option<u32>,
         adds_other_special_tokens: bool,
     },
 }
@@ -60,10 +61,11 @@ impl TextTokenizer {
         tokenizer.with_padding(None);
 
         let start = detect_start_token(&tokenizer);
+        let end = detect_end_token(&tokenizer);
         let added_token_count =
             tokenizer.get_post_processor().map_or(0, |step| step.added_tokens(false));
-        // True if the post-processor adds more than just the start token.
-        let adds_other_special_tokens = added_token_count > usize::from(start.is_some());
+        let adds_other_special_tokens =
+            added_token_count > usize::from(start.is_some()) + usize::from(end.is_some());
 
         // Remove the post-processor. It adds unwanted special tokens, and shifts the token offsets
         // that chunked encoding relies on.
@@ -80,6 +82,7 @@ impl TextTokenizer {
                 text: text.to_owned(),
                 vocabulary,
                 start,
+                end,
                 adds_other_special_tokens,
             },
         })
@@ -136,8 +139,15 @@ impl TextTokenizer {
         }
     }
 
-    /// Returns whether the post-processor would add anything besides a start token, such as an end
-    /// token.
+    /// Returns the end token that the post-processor would append, if any.
+    pub fn added_end_token(&self) -> Option<u32> {
+        match &self.kind {
+            TokenizerKind::Bytes => None,
+            TokenizerKind::Json { end, .. } => *end,
+        }
+    }
+
+    /// Returns whether the post-processor would add more than one start token and one end token.
     pub fn adds_other_special_tokens(&self) -> bool {
         matches!(self.kind, TokenizerKind::Json { adds_other_special_tokens: true, .. })
     }
@@ -301,6 +311,15 @@ fn detect_start_token(tokenizer: &Tokenizer) -> Option<u32> {
     let encoding = tokenizer.encode("a", true).ok()?;
     let is_special = *encoding.get_special_tokens_mask().first()? == 1;
     is_special.then(|| encoding.get_ids().first().copied())?
+}
+
+/// Returns the special token that the post-processor appends, if any.
+fn detect_end_token(tokenizer: &Tokenizer) -> Option<u32> {
+    let encoding = tokenizer.encode("a", true).ok()?;
+    let mask = encoding.get_special_tokens_mask();
+    // If the tokenizer drops the text, the last token may be the start token.
+    let is_appended = mask.contains(&0) && mask.last() == Some(&1);
+    encoding.get_ids().last().copied().filter(|_| is_appended)
 }
 
 /// Returns the character that represents each byte in a `tokenizer.json`. As in GPT-2, printable

@@ -54,7 +54,6 @@ pub(super) fn special_tokens_config(metadata: &BTreeMap<String, Value>) -> Value
         "eos_token": token("eos"),
         "pad_token": token("padding"),
         "unk_token": token("unknown"),
-        "add_eos_token": metadata.get("tokenizer.ggml.add_eos_token"),
     })
 }
 
