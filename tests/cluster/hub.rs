@@ -525,6 +525,11 @@ fn check_hub_import(with_sdk: bool) {
     assert!(!import_offline().contains("the cache is missing"));
     std::fs::remove_file(snapshot.join("chat_template.jinja")).expect("there");
     assert!(import_offline().contains("the cache is missing chat_template.jinja:"));
+    let [config_link, moved_link] = ["tokenizer_config.json", "moved"].map(|it| snapshot.join(it));
+    std::fs::rename(&config_link, &moved_link).expect("there");
+    let refusal = run(hub_command(&args).env("HF_HUB_OFFLINE", "1"));
+    assert!(refusal.code != 0 && refusal.stderr.contains("cache lacks tokenizer_config.json"));
+    std::fs::rename(&moved_link, &config_link).expect("there");
     assert_eq!(hub.take_requests(), "");
     predict("small").expect_code(0);
 

@@ -56,6 +56,29 @@ pub struct CachedModel {
     pub possibly_missing: Vec<&'static str>,
 }
 
+impl CachedModel {
+    /// Returns the model's path, unless the cache may lack a file that decides its special tokens.
+    /// A missing chat template is no such risk, because chats are refused without one.
+    pub fn into_complete_path(self) -> Result<PathBuf> {
+        let mut missing = self.possibly_missing;
+        missing.retain(|name| ["tokenizer_config.json", "generation_config.json"].contains(name));
+        if missing.is_empty() || pretrained::folder_needs_python(&self.path) {
+            return Ok(self.path);
+        }
+
+        let message = format!(
+            "the hub is not available, and its cache lacks {}, which may name the model's special \
+             tokens",
+            missing.join(" and ")
+        );
+        Err(CliError::new(ExitClass::NotFound, message).with_hint(format!(
+            "download the whole model with `hf download`, or, if it has no such file, run \
+             `cluster import {} --name NAME`",
+            self.path.display()
+        )))
+    }
+}
+
 fn env_var(name: &str) -> Option<String> {
     Some(std::env::var(name).ok()?.trim().to_owned()).filter(|value| !value.is_empty())
 }
@@ -194,9 +217,12 @@ impl HuggingFaceHub {
                 let is_cached_or_known_absent = |name: &&str| {
                     [&path, &missing_markers_dir].iter().any(|it| it.join(name).exists())
                 };
+                // `hf download` leaves no markers, but only a download of the whole repository
+                // includes this file.
+                let is_partial = path.is_dir() && !path.join(".gitattributes").exists();
                 let possibly_missing = METADATA_FILES
                     .into_iter()
-                    .filter(|it| path.is_dir() && !is_cached_or_known_absent(it));
+                    .filter(|it| is_partial && !is_cached_or_known_absent(it));
                 let possibly_missing = Vec::from_iter(possibly_missing);
                 if !possibly_missing.is_empty() {
                     eprintln!(
@@ -241,8 +267,10 @@ impl HuggingFaceHub {
                         }
                     }
                 }
-                if files.contains(import::TOOL_TEMPLATE_FILE) {
-                    download_named(import::TOOL_TEMPLATE_FILE).await?;
+                for name in [import::TOOL_TEMPLATE_FILE, import::JSON_TEMPLATE_FILE] {
+                    if files.contains(name) {
+                        download_named(name).await?;
+                    }
                 }
 
                 let weights_entry =

@@ -47,7 +47,8 @@ pub async fn import(global: &GlobalArgs, args: &ImportArgs) -> Result<()> {
                 args.name.clone().map_or_else(|| model_name_from_stem(hub_uri.stem()), Ok)?;
             let hub = HuggingFaceHub::for_current_user()?;
             let pinned_model = hub.pin(hub_uri).await?;
-            (name, hub.fetch(&pinned_model, false).await?.path, Some(pinned_model.source))
+            let path = hub.fetch(&pinned_model, false).await?.into_complete_path()?;
+            (name, path, Some(pinned_model.source))
         }
         None => {
             let stem = model_name_from_path(&args.path)?;

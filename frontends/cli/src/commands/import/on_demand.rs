@@ -60,6 +60,8 @@ pub(in crate::commands) async fn import_to_local_cache(
         return Ok((folder, pinned_uri));
     }
 
+    // Checked only now, because a stopped job must find the conversion that it began with.
+    let path = CachedModel { path, possibly_missing }.into_complete_path()?;
     let write_error =
         format!("cannot write to `{}` (set HF_HOME to change the folder)", cache_dir.display());
     let staging_dir =
@@ -121,7 +123,7 @@ pub(in crate::commands) async fn import_to_cluster(
 
     let name = model_name_from_stem(pinned_model.uri.stem())?;
     // `true` also allows models that only Python can serve.
-    let path = hub.fetch(&pinned_model, true).await?.path;
+    let path = hub.fetch(&pinned_model, true).await?.into_complete_path()?;
     let (access, store_config) = ClusterAccess::find(global)?;
     let folder = create_staging_dir(global, &access)?;
     let files = if pretrained::folder_needs_python(&path) {
@@ -179,7 +181,7 @@ pub async fn convert_for_sagemaker(model: LanguageModelConversion) -> Result<()>
             let hub = HuggingFaceHub::new(token.as_deref(), Some(&cache))?;
             let pinned_model = hub.pin(hub_uri).await?;
             // `true` also allows models that only Python can serve.
-            (hub.fetch(&pinned_model, true).await?.path, Some(pinned_model.source))
+            (hub.fetch(&pinned_model, true).await?.into_complete_path()?, Some(pinned_model.source))
         }
     };
 
