@@ -2,6 +2,7 @@
 
 import json
 import os
+import zipfile
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
@@ -39,6 +40,21 @@ def write_model(weights: Mapping[str, Any], path: Path, is_writer: bool) -> None
         unfinished_path.replace(path)
     except OSError as error:
         raise CheckpointError(f"cannot write {path}: {error}", retryable=True) from None
+
+
+def find_saved_shards(folder: Path) -> Path | None:
+    """Returns a file of `torch.save` that holds one rank's part of a sharded tensor."""
+    for path in sorted(filter(Path.is_file, folder.rglob("*"))):
+        try:
+            with zipfile.ZipFile(path) as archive:
+                pickles = (
+                    archive.read(it) for it in archive.namelist() if it.endswith("/data.pkl")
+                )
+                if any(b"\nDTensor\n" in it and b"\nShard\n" in it for it in pickles):
+                    return path
+        except (OSError, zipfile.BadZipFile):
+            continue
+    return None
 
 
 def _encode_header(weights: Mapping[str, Any]) -> bytes:

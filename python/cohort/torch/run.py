@@ -16,7 +16,7 @@ import torch
 from . import channel, errors
 from .buffers import BufferSynchronizer
 from .errors import raise_usage_error, require_int
-from .export import write_model
+from .export import find_saved_shards, write_model
 from .feed import Feed, IndexedFeed
 from .gradients import Gradients
 from .group import local_device, release
@@ -313,16 +313,30 @@ class Run:
         loop.step = None
         atexit.unregister(self._at_exit)
         if self._replica.size > 1 and self.rank == 0:
-            atexit.register(self._warn_if_model_is_unsaved)
+            atexit.register(self._check_saved_model)
 
-    def _warn_if_model_is_unsaved(self) -> None:
+    def _check_saved_model(self) -> None:
         """Catches the habit of saving rank 0's `state_dict`, which succeeds with a sharded model too."""
-        if not self._has_saved_model:
+        if self._has_saved_model:
+            return
+
+        folder = os.environ.get("CLUSTER_MODEL_DIR")
+        if folder and (path := find_saved_shards(Path(folder))):
+            sys.stdout.flush()
             print(
-                "warning: the script has not called run.save_model(); torch.save() of a sharded model or its "
-                "state_dict() writes only one rank's shards",
+                f"error: `{path.name}` holds only one rank's shards, expected the whole model; "
+                "replace torch.save() with run.save_model() on every rank, and resume",
+                file=sys.stderr,
                 flush=True,
             )
+            os._exit(1)
+
+        # The script may have saved the model in another folder, or may need none.
+        print(
+            "warning: the script has not called run.save_model(); torch.save() of a sharded model or its "
+            "state_dict() writes only one rank's shards",
+            flush=True,
+        )
 
     def _install_interrupt_hook(self) -> None:
         """Interrupts the forward pass at its next module. The hook is temporary, because it would slow down every

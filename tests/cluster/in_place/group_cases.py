@@ -1,6 +1,8 @@
 """Tests replica groups without a cluster. Each training run compares itself with plain PyTorch."""
 
+import os
 import signal
+import sys
 from functools import partial
 
 import sharded
@@ -24,7 +26,7 @@ from torch.distributed.tensor.experimental._attention import _ContextParallel, c
 
 import cohort.torch.run
 from cohort.torch import gradients, init_group
-from cohort.torch.dtensors import DirectShardCopies
+from cohort.torch.dtensors import DirectShardCopies, is_dtensor
 
 gradients.BUCKET_BYTES = 128
 
@@ -177,6 +179,25 @@ def layouts_that_would_train_wrongly_are_rejected():
     assert_rejected(partial(train, after_step=validate_alone), "if run.group == 0", 2)
     assert_rejected(partial(train, after_step=save_alone), "call it on every rank", 2)
     assert_rejected(train, "group_size is 2, which does not divide the number of ranks, 3", 3)
+
+
+@register_case
+def shards_in_the_model_folder_fail_the_command():
+    def train_and_save(convert):
+        def save(run):
+            weights = {name: convert(it) for name, it in run._state.model.state_dict().items()}
+            if run.rank == 0:
+                torch.save(weights, FOLDER / "model.pt")
+            sys.exit(0)
+
+        os.environ["CLUSTER_MODEL_DIR"] = str(FOLDER)
+        cohort.torch.Run.save_model = lambda run, _: save(run)
+        train(steps=1)
+
+    assert_rejected(partial(train_and_save, lambda it: it), "only one rank's shards", 2)
+    assert_succeeds(
+        partial(train_and_save, lambda it: it.full_tensor() if is_dtensor(it) else it), 2
+    )
 
 
 run_cases()
