@@ -21,12 +21,13 @@ import torch
 from torch.utils.data import Dataset
 
 from .folder import Checkpoint, CheckpointFolder, TrainingPosition, root
-from .hooks import exit_with_error, tell
+from .hooks import exit_with_error, refuse_inexact_resume, tell
 from .order import parts
 
 # Checksums of a call's model, data and settings, keyed by the names that appear in warnings.
 Recipe = dict[str, int]
 MODEL = "model"
+DATA = "data"
 HYPERPARAMETERS = "hyperparameters"
 
 # This process's folder claims, in case the claims file cannot be written.
@@ -52,7 +53,7 @@ def recipe(
             [it for it in argv if not re.match("--local[_-]rank", it)]
         ),
         "settings": settings,
-        "data": [_dataset_signature(part) for part in parts(data) if _is_dataset(part)],
+        DATA: [_dataset_signature(part) for part in parts(data) if _is_dataset(part)],
         "output folder": _strip_volatile_parts(output),
     }
     return {MODEL: model} | {
@@ -201,6 +202,11 @@ def _find_matching_call(
     if MODEL in changed_components:
         exit_with_error(
             f"{checkpoint_text} is from a model with different parameters; restore the model, or start a new command"
+        )
+    if DATA in changed_components:
+        refuse_inexact_resume(
+            f"{checkpoint_text} was trained on other data, which may include this call's validation samples; "
+            "restore the data, or seed each random split and start a new command"
         )
     tell(f"warning: --recover uses {checkpoint_text}, although {difference_text}")
     return call

@@ -10,6 +10,8 @@ from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from typing import Any, NoReturn
 
+from ..inexact import refuse_unless_allowed
+
 # The exit code for an incompatible process count or checkpoint.
 INCOMPATIBLE_EXIT_CODE = 2
 
@@ -74,6 +76,13 @@ def exit_with_error(text: str) -> NoReturn:
         time.sleep(10)
         log_line(f"error: --recover: {text}")
     os._exit(INCOMPATIBLE_EXIT_CODE)
+
+
+def refuse_inexact_resume(problem: str) -> None:
+    """Exits because resuming would change the result, unless the user has accepted that."""
+    refuse_unless_allowed(
+        problem, exit_with_error, lambda text: log_line(f"warning: --recover: {text}")
+    )
 
 
 def flush() -> None:

@@ -27,7 +27,7 @@ import torch
 from . import calls, peers, resuming, settle, state
 from . import huggingface_formats as formats
 from .folder import MANIFEST, Checkpoint, TrainingPosition, encode, root
-from .hooks import missing, replace, tell, wrap_function
+from .hooks import missing, rank, refuse_inexact_resume, replace, tell, wrap_function
 from .huggingface_data import SHARDED_STATE, DataSession, OriginalFn
 from .order import parts, warn_if_order_unverified
 from .saving import SnapshotWriter
@@ -327,6 +327,12 @@ class _HuggingFaceSession(DataSession):
         if best_path := position.get("best"):
             best_path = self.checkpoints.files.relocate(best_path)
             trainer.state.best_model_checkpoint = best_path if os.path.isdir(best_path) else None
+            is_lost = rank() == 0 and trainer.state.best_model_checkpoint is None
+            if is_lost and trainer.args.load_best_model_at_end:
+                refuse_inexact_resume(
+                    f"the best model so far, `{best_path}`, is lost, so load_best_model_at_end "
+                    "could return a worse one; start a new command"
+                )
 
         if self.steps_in_epoch:
             # The script may rely on what the epoch's start hooks set up.

@@ -16,11 +16,13 @@ from typing import Any, NamedTuple
 
 import torch
 
+from ..inexact import refuse_unless_allowed
 from . import notices
 from .accelerate_loader import LoaderPass, intercept_iteration, loader_state, restore_loader
 from .checkpointer import Checkpointer
 from .dcp import StorageReader
 from .errors import raise_usage_error, require_int
+from .fingerprints import dataset_fingerprints, differing_names
 
 # A save before a validation must protect this much work, so that short epochs do not spend their time saving.
 MIN_UNSAVED_SECONDS = 5.0
@@ -82,6 +84,8 @@ class _Loop:
         self._loader = loader
         self._script_state = _ScriptState(accelerator, loader, state)
         self._settings = _settings(accelerator, loader)
+        is_stream = isinstance(loader.dataset, torch.utils.data.IterableDataset)
+        self._data_fingerprints = {} if is_stream else dataset_fingerprints(loader.dataset)
         self._every_steps = every_steps
         self._every_seconds = every_seconds
         self._eval_steps = eval_steps
@@ -105,6 +109,13 @@ class _Loop:
         self._step = self._saved_step = self._checkpointer.load(allow_partial=allow_partial)
         if self._saved:
             self._check_settings(self._saved["settings"], "in the checkpoint", "restore the script")
+            if names := differing_names(self._data_fingerprints, self._saved.get("data", {})):
+                refuse_unless_allowed(
+                    f"{names[0]} differs from when the checkpoint was saved, which changes the "
+                    "result; restore it, or seed what creates it and start a new run",
+                    raise_usage_error,
+                    _warn,
+                )
             self._epoch = self._saved["epoch"]
             self._batches_in_previous_epoch = self._saved.get("batches_in_previous_epoch", 0)
             self._script_state.restore(self._saved["script"])
@@ -230,6 +241,7 @@ class _Loop:
             epoch=self._epoch,
             batches_in_previous_epoch=self._batches_in_previous_epoch,
             settings=self._settings,
+            data=self._data_fingerprints,
             position=loader_pass.position(),
             script=self._script_state.collect(),
         )

@@ -10,6 +10,7 @@ from typing import Any
 
 import torch
 
+from ..inexact import refuse_unless_allowed
 from . import channel
 from .errors import UsageError, raise_usage_error
 from .fingerprints import differing_names
@@ -200,6 +201,14 @@ class CheckpointSaver:
             for name in differing_names(state.buffer_fingerprints, metadata.get("buffers", {}))
             if name not in state.kept_buffers
         ]
+        if self.changed_inputs:
+            # If this is allowed, the loop warns about each input once the ranks are connected.
+            refuse_unless_allowed(
+                f"{self.changed_inputs[0]} differs from when the checkpoint was saved, which changes "
+                "the result; restore it, or seed what creates it and start a new run",
+                raise_usage_error,
+                warn=lambda _: None,
+            )
 
     def close(self) -> None:
         if self._open_checkpoints is not None:

@@ -102,6 +102,8 @@ expect_refusal("called twice", train, {"every_steps": 1})
 expect_refusal("the loader's length is 6, but was 5", start, "shuffled", {"batches": 6})
 expect_refusal("the loader has 2 batches", start, "stream", {"is_stream": True, "batches": 2})
 expect_refusal("the scheduler is not saved", start, "unprepared", {"prepares_scheduler": False})
+start("split", {"subset": range(16)})
+expect_refusal("differs from when the checkpoint", start, "split", {"subset": range(1, 17)})
 with contextlib.redirect_stderr(io.StringIO()) as warnings:
     start("shuffled", {"noise": 0.2})
 assert "the batch after step 8 differs" in warnings.getvalue(), warnings.getvalue()

@@ -16,7 +16,7 @@ import torch
 from accelerate import Accelerator, DataLoaderConfiguration
 from accelerate.utils import set_seed
 from torch import nn
-from torch.utils.data import DataLoader, Dataset, IterableDataset
+from torch.utils.data import DataLoader, Dataset, IterableDataset, Subset
 
 import cohort.torch
 from cohort.torch import notices
@@ -53,6 +53,7 @@ def train(
     loader_options=None,
     config=None,
     prepares_scheduler=True,
+    subset=None,
 ):
     """Returns the first step and a digest of the result. Without `resume_options`, Cohort is not involved."""
     accelerator = Accelerator(
@@ -62,6 +63,7 @@ def train(
     )
     set_seed(1)
     rows = Rows(4 * batches * accelerator.num_processes, noise)
+    rows = Subset(rows, subset) if subset else rows
     dataset = Stream(rows) if is_stream else rows
     loader = DataLoader(dataset, 4, shuffle=not is_stream, **loader_options or {})
     validation = DataLoader(Rows(8, noise), 4, shuffle=True)

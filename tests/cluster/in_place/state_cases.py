@@ -3,6 +3,7 @@
 import random
 import tempfile
 from functools import partial
+from unittest import mock
 
 import torch
 from forked import (
@@ -134,8 +135,8 @@ def unequal_non_persistent_buffers_are_copied():
     assert "non-persistent buffer `shift`" in assert_recovers(Projection)
 
     assert_succeeds(partial(train, Projection, steps=2, folder=FOLDER / "alone"))
-    output = assert_succeeds(partial(train, partial(Projection, 1), folder=FOLDER / "alone"))
-    assert "`shift` differs from when the checkpoint was saved" in output, output
+    resume = partial(train, partial(Projection, 1), folder=FOLDER / "alone")
+    assert_rejected(resume, "`shift` differs from when the checkpoint was saved")
 
 
 @register_case
@@ -204,7 +205,10 @@ def unseeded_data_is_noticed_and_augmentation_is_not():
     assert "warning: the data differs" in output, output
 
     assert_succeeds(partial(train_on_split, 0, steps=2, folder=FOLDER / "split"))
-    output = assert_succeeds(partial(train_on_split, 1, folder=FOLDER / "split"))
+    resume = partial(train_on_split, 1, folder=FOLDER / "split")
+    assert_rejected(resume, "differs from when the checkpoint was saved")
+    with mock.patch.dict("os.environ", COHORT_INEXACT_RESUME="1"):
+        output = assert_succeeds(resume)
     assert "differs from when the checkpoint was saved" in output, output
 
 

@@ -225,6 +225,17 @@ def a_training_call_resumes_only_its_own_checkpoint():
     job.assert_output_contains("differs from this call in its hyperparameters")
 
 
+def other_data_resumes_only_on_request():
+    job = SimulatedJob("split", max_steps=4)
+    job.interrupt(1, "forward 2", action="stop", fold=1)
+    assert job.start(1, fold=2) == [2], job.output()
+    job.assert_output_contains("was trained on other data")
+
+    job.variables["COHORT_INEXACT_RESUME"] = 1
+    assert job.start(1, fold=2) == [0], job.output()
+    job.assert_output_contains("continues after step 2\n")
+
+
 def user_errors_are_reported_unchanged():
     job = SimulatedJob("error")
     assert job.start(2, "forward 2", action="raise")[0] == 1
@@ -324,6 +335,7 @@ CASES = [
     one_process_keeps_buffers_and_random_numbers,
     a_new_world_size_keeps_the_global_batch_or_is_rejected,
     a_training_call_resumes_only_its_own_checkpoint,
+    other_data_resumes_only_on_request,
     user_errors_are_reported_unchanged,
     streams_continue_with_a_warning,
     losing_all_ranks_resumes_from_the_latest_checkpoint,

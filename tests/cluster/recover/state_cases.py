@@ -87,6 +87,13 @@ def the_best_model_outlives_its_folder():
     job.assert_no_warning()
 
 
+def a_frozen_module_with_other_weights_is_refused():
+    job = ComparedJob("frozen", kinds=[scripts.UnseededTarget])
+    job.interrupt(1, "forward 3", action="stop")
+    assert job.start(1) == [2], job.output()
+    job.assert_output_contains("other values than before the restart")
+
+
 def state_that_cannot_be_kept_is_named_at_the_first_step():
     job = ComparedJob("named", kinds=[scripts.Unkeepable])
     job.interrupt(1, "forward 1")
@@ -200,6 +207,7 @@ CASES = [
     each_rank_gets_its_own_state_back,
     a_large_tensor_that_changes_in_a_step_is_saved_together,
     the_best_model_outlives_its_folder,
+    a_frozen_module_with_other_weights_is_refused,
     state_that_cannot_be_kept_is_named_at_the_first_step,
     random_numbers_in_loader_workers_are_named_at_the_first_step,
     lazy_setup_runs_again_and_training_flags_are_kept,

@@ -69,6 +69,15 @@ class Teacher(Feature):
         self.extra_loss = lambda batch: (self.first - teacher.layers[0].weight).square().sum()
 
 
+class UnseededTarget(Feature):
+    """A frozen module that is different in each process."""
+
+    def __init__(self, net):
+        super().__init__(net)
+        self.target = torch.nn.Linear(100, 100).requires_grad_(False)
+        self.target.weight.fill_(os.getpid())
+
+
 class PlainValues(Feature):
     calls = 0
 

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 
 from .. import peers, state
 from ..fallback import Omit, Trial
-from ..hooks import exit_with_error, log_line, rank, tell
+from ..hooks import exit_with_error, rank, refuse_inexact_resume, tell
 from .data import DataState
 from .graph import Key
 from .tensors import checksum, is_shard, local_part
@@ -296,22 +296,25 @@ class KeptState:
         values = {key: it for key, it in saved_values if key[0] != LOOP}
         failures = self.tracker.restore(values, tensors, relocate)
         if is_final:
-            self._warn_of_differences(failures)
+            self._check_restored(failures)
 
-    def _warn_of_differences(self, failures: dict[Key, str]) -> None:
+    def _check_restored(self, failures: dict[Key, str]) -> None:
         # A wrapper such as DDP has a mode too, but exists only with several processes.
         failures = {key: it for key, it in failures.items() if key[1] != "training"}
         if failures:
             reason = failures[min(failures)]
-            log_line(f"warning: --recover could not restore {format_names(failures)}: {reason}")
+            refuse_inexact_resume(
+                f"could not restore {format_names(failures)}: {reason}; restore the script, or start a new command"
+            )
 
         saved_checksums = self._saved["checksums"]
         checksums = self.tracker.unchanged_checksums().items()
         keys = [key for key, it in checksums if saved_checksums.get(key, it) != it]
         if keys and rank() == self._saved["writer"] % peers.size():
-            log_line(
-                f"warning: --recover: the script has given {format_names(keys)} other values than before the "
-                "restart; training did not change them, so they were not saved; initialize them with a fixed seed"
+            refuse_inexact_resume(
+                f"the script has given {format_names(keys)} other values than before the "
+                "restart; training did not change them, so they were not saved; initialize them with a fixed seed, "
+                "and start a new command"
             )
 
 
