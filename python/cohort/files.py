@@ -5,12 +5,15 @@ from __future__ import annotations
 import csv
 import gzip
 import io
+import itertools
 import zlib
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
 MAX_COLUMNS = 2000
+# Ends the names of an Iceberg table's metadata files.
+METADATA_SUFFIX = ".metadata.json"
 
 csv.field_size_limit(1 << 30)
 
@@ -64,6 +67,47 @@ def list_data_files(source: Path) -> list[Path]:
         ]
 
     return [it for it in candidates if it.is_file() and it.stat().st_size]
+
+
+def detect_format(folder: Path) -> str | None:
+    try:
+        if (folder / "_delta_log").is_dir():
+            return "delta"
+        return "iceberg" if any(folder.glob(f"metadata/*{METADATA_SUFFIX}*")) else None
+    except OSError:
+        # A project may be able to read a folder, but not its parents.
+        return None
+
+
+def find_table(source: Path) -> tuple[str, str] | None:
+    """If a folder is a table or a part of one, returns its format and why plain files are wrong."""
+    if not source.is_dir():
+        return None
+
+    # A partition or `data` is inside its table, and a folder may also hold a table.
+    partitions = itertools.takewhile(
+        lambda it: it.name == "data" or "=" in it.name, (source, *source.parents)
+    )
+    subfolders = (it for it in sorted(source.iterdir()) if it.is_dir() and "=" not in it.name)
+    for folder in itertools.chain([source], (it.parent for it in partitions), subfolders):
+        if table_format := detect_format(folder):
+            description = "a Delta table" if table_format == "delta" else "an Iceberg table"
+            return table_format, (
+                f"{format_value(folder.name)} is {description}, whose plain files can hold deleted and "
+                "outdated rows"
+            )
+    return None
+
+
+def plain_reading_problem(source: Path) -> str | None:
+    """Says why a folder must not be read as plain files, if it is a table or a part of one."""
+    if (table := find_table(source)) is None:
+        return None
+    table_format, reason = table
+    return (
+        f'{reason}: read its folder in a flow, with format = "{table_format}", '
+        'or with format = "files" to get those rows too'
+    )
 
 
 def check_column_count(width: int) -> None:

@@ -153,13 +153,13 @@ def check_predictions_not_inverted(job: Job) -> None:
         f"the model is far worse than a constant prediction: its mean recall is {recall:.3g}, and "
         "a constant scores 0.5. Check the label and the column order"
     )
-    # SageMaker jobs accept any model, so they only get a warning. They name the model in the configuration instead
-    # of in this setting.
-    if job.get("endpoint_name"):
-        raise InputError(
-            f"{text}, or specify what the predictions mean with --class, --score and --positive"
-        )
-    job.note(f"On these rows, {text}.")
+    # SageMaker jobs name the model in the configuration instead of in this setting.
+    options = (
+        "--class, --score and --positive"
+        if job.get("endpoint_name")
+        else "`label_values_or_threshold`, and the predictor's `label`, `probability` and `label_headers`"
+    )
+    raise InputError(f"{text}, or specify what the predictions mean with {options}")
 
 
 def requested_metrics(config: Json, stage: str) -> list[str]:

@@ -16,7 +16,7 @@ from typing import Any
 import duckdb
 
 from ..distributed import open_partitioned_database
-from ..files import InputError, format_count, format_value
+from ..files import InputError, find_table, format_count, format_value
 from . import payloads, report
 from .tables import Database
 
@@ -80,7 +80,11 @@ class Job:
             raise InputError(f"{name} is {format_value(text)}: expected a number") from None
 
     def source(self) -> Path:
-        return Path(self.get("dataset_source") or "/opt/ml/processing/input/data")
+        source = Path(self.get("dataset_source") or "/opt/ml/processing/input/data")
+        if table := find_table(source):
+            _, reason = table
+            raise InputError(f"{reason}: export its rows with a flow, and use the flow's output")
+        return source
 
     def output(self, name: str) -> Path:
         path = Path(self.get("output_path") or "/opt/ml/processing/output") / name

@@ -6,12 +6,11 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import unquote
 
-from ..files import InputError, format_value
+from ..files import InputError, detect_format, format_value
 from ..monitor.tables import literal, sql_path_list
 from .database import Database
 from .table_formats import (
     BATCH_ROWS,
-    detect_format,
     explain_errors,
     requested_time_ms,
     write_parquet,

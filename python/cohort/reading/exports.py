@@ -9,13 +9,12 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from ..files import InputError
+from ..files import METADATA_SUFFIX, InputError
 from .athena import copy_athena
 from .database import Database
 from .databases import copy_postgres
 from .delta import copy_delta
 from .redshift import copy_redshift
-from .table_formats import METADATA_SUFFIX
 
 KINDS_BY_SCHEME = {
     "postgresql": "PostgreSQL",

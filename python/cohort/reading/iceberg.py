@@ -18,12 +18,10 @@ from pyiceberg.serializers import FromInputFile
 from pyiceberg.table import StaticTable
 
 from .. import aws
-from ..files import InputError, format_list, format_value
+from ..files import METADATA_SUFFIX, InputError, detect_format, format_list, format_value
 from .databases import get_password
 from .table_formats import (
     BATCH_ROWS,
-    METADATA_SUFFIX,
-    detect_format,
     explain_errors,
     requested_time_ms,
     write_parquet,

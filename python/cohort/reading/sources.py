@@ -10,7 +10,14 @@ from typing import Any
 import duckdb
 
 from .. import table
-from ..files import InputError, check_column_count, format_list, format_value, list_data_files
+from ..files import (
+    InputError,
+    check_column_count,
+    format_list,
+    format_value,
+    list_data_files,
+    plain_reading_problem,
+)
 from ..monitor.tables import literal, parquet_scan, sql_path_list
 from . import zones
 from .database import (
@@ -26,7 +33,6 @@ from .database import (
 )
 from .databases import copy_sqlite, is_sqlite
 from .exports import export
-from .table_formats import plain_reading_problem
 
 Json = dict[str, Any]
 NON_DATA_FILES = re.compile(r"_.*|(readme|license)(\.md|\.txt)?", re.IGNORECASE)

@@ -1,9 +1,8 @@
-"""Recognizes Delta and Iceberg tables, and holds what their readers share.
+"""Holds what the readers of Delta and Iceberg tables share.
 
 Such a table is a folder of Parquet files, with metadata that says which files and rows are current.
 """
 
-import itertools
 import re
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
@@ -14,42 +13,10 @@ from typing import Any
 from .. import iso
 from ..files import InputError, format_value
 
-METADATA_SUFFIX = ".metadata.json"
 BATCH_ROWS = 16_384
 # A row group is held in memory until it is complete.
 ROW_GROUP_BYTES = 32 << 20
 TERMINAL_COLOR = re.compile(r"\x1b\[[\d;]*m")
-
-
-def detect_format(folder: Path) -> str | None:
-    try:
-        if (folder / "_delta_log").is_dir():
-            return "delta"
-        return "iceberg" if any(folder.glob(f"metadata/*{METADATA_SUFFIX}*")) else None
-    except OSError:
-        # A project may be able to read a folder, but not its parents.
-        return None
-
-
-def plain_reading_problem(source: Path) -> str | None:
-    """Says why a folder must not be read as plain files, if it is a table or a part of one."""
-    if not source.is_dir():
-        return None
-
-    # A partition or `data` is inside its table, and a folder may also hold a table.
-    partitions = itertools.takewhile(
-        lambda it: it.name == "data" or "=" in it.name, (source, *source.parents)
-    )
-    subfolders = (it for it in sorted(source.iterdir()) if it.is_dir() and "=" not in it.name)
-    for folder in itertools.chain([source], (it.parent for it in partitions), subfolders):
-        if table_format := detect_format(folder):
-            description = "a Delta table" if table_format == "delta" else "an Iceberg table"
-            return (
-                f"{format_value(folder.name)} is {description}, whose plain files can hold deleted and "
-                f'outdated rows: read its folder in a flow, with format = "{table_format}", '
-                'or with format = "files" to get those rows too'
-            )
-    return None
 
 
 def requested_time_ms(options: Mapping[str, Any]) -> int | None:

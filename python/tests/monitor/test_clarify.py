@@ -179,11 +179,18 @@ def test_bias_knows_which_class_a_score_belongs_to(work, server):
     assert window["metrics"] == pytest.approx(expected) and "in this order" not in str(window)
 
     # The model scores class 2, so declaring class 1 positive inverts its predictions.
-    assert "far worse than a constant" in str(
-        run(skill_model, data["y"] + 1, 1)["summary"]["notes"]
-    )
-    rejected = run(skill_model, data["y"] + 1, 1, endpoint_name="e")
-    assert rejected.code == 1 and "far worse than a constant" in rejected.message
+    for settings in ({}, {"endpoint_name": "e"}):
+        rejected = run(skill_model, data["y"] + 1, 1, **settings)
+        assert rejected.code == 1 and "far worse than a constant" in rejected.message
+
+
+def test_a_delta_table_is_not_read_as_plain_files(work):
+    folder = work.folder / "people"
+    (folder / "_delta_log").mkdir(parents=True)
+    work.csv(make_people(0, 200)).rename(folder / "part-0.csv")
+    config = BIAS_CONFIG | {"methods": {"pre_training_bias": {"methods": "all"}}}
+    rejected = work.run(clarify, folder, analysis_config=config)
+    assert rejected.code == 1 and "is a Delta table" in rejected.message
 
 
 @pytest.mark.parametrize("described", [{"dataset_type": "application/json"}, {}])

@@ -150,6 +150,15 @@ impl<'a> Channel<'a> {
             return Err(source.malformed(format!("contains no data{}", findings.format_skipped())));
         }
 
+        if !self.is_resumed
+            && !self.uses_earlier_rules
+            && let Some(log) = files.iter().find(|path| is_table_log(self.relative_path(path)))
+        {
+            let reason = "it is the log of a Delta or Iceberg table, whose plain files can hold \
+                          deleted rows: export the table with a flow, and use its output";
+            findings.record_unusable_file(reason, source.relative_name(log));
+        }
+
         let mut files = select_split(self, Content::Rows, files, findings)?;
         if self.uses_earlier_rules {
             remove_new_compressions(&mut files);
@@ -182,5 +191,31 @@ impl<'a> Channel<'a> {
 
     pub(crate) fn relative_path<'p>(&self, path: &'p Path) -> &'p Path {
         path.strip_prefix(self.path).unwrap_or(path)
+    }
+}
+
+/// Returns whether a file lists the current data files of a Delta or Iceberg table.
+fn is_table_log(path: &Path) -> bool {
+    let is_in = |folder: &str| path.parent().is_some_and(|parent| parent.ends_with(folder));
+    is_in("_delta_log") || (is_in("metadata") && path.to_string_lossy().contains(".metadata.json"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::TestFolder;
+
+    #[test]
+    fn a_delta_or_iceberg_table_is_not_read_as_plain_files() {
+        for log in ["_delta_log/0.json", "orders/metadata/v1.metadata.json"] {
+            let folder = TestFolder::with_files(&[("a.parquet", b"1"), (log, b"1")]);
+            let path = folder.path("");
+            let channel = Channel::new("train", &path);
+            let error = channel.list_files(&mut ChannelFindings::default()).unwrap_err();
+            assert!(error.to_string().contains("Delta or Iceberg table"), "{error}");
+
+            let resumed = Channel { is_resumed: true, ..channel };
+            resumed.list_files(&mut ChannelFindings::default()).unwrap();
+        }
     }
 }

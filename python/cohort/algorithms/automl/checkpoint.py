@@ -5,7 +5,7 @@ from pathlib import Path
 
 import numpy
 
-from ...reading.table_formats import plain_reading_problem
+from ...files import plain_reading_problem
 from ..job import Job
 from .ensemble import pack_arrays, unpack_arrays
 from .search import Candidate, FitResult, Search

@@ -12,7 +12,7 @@ from typing import Any
 
 import numpy
 
-from ...files import InputError, format_count, format_list, format_value
+from ...files import InputError, format_count, format_list, format_value, plain_reading_problem
 from ...flows import model
 from ...flows.engine import (
     SOURCE,
@@ -30,7 +30,6 @@ from ...flows.table import FlowTable
 from ...reading import Column, Database, Frame, zones
 from ...reading.database import NUMERIC_TYPES
 from ...reading.exports import source_kind
-from ...reading.table_formats import plain_reading_problem
 from . import sampling, separate_test, typical_row
 from . import target as targets
 from .draft import FlowDrafter, format_flow
