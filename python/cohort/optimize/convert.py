@@ -283,6 +283,8 @@ def flatten_result(value: Any, structure: calls.Form) -> list[Any]:
 def export_torch(method: ModelMethod, graph_spec: GraphSpec, sample: list[Any]) -> Any:
     import torch
 
+    from .branches import find_value_reads
+
     model = method.model
     arguments, options = calls.make(graph_spec.reader, graph_spec.call, model, sample)
     if isinstance(model, torch.jit.ScriptModule):
@@ -325,7 +327,16 @@ def export_torch(method: ModelMethod, graph_spec: GraphSpec, sample: list[Any]) 
     tracer_warnings = [
         it for it in caught_warnings if issubclass(it.category, torch.jit.TracerWarning)
     ]
-    for location in sorted({f"{it.filename}:{it.lineno}" for it in tracer_warnings}):
+    locations = {f"{it.filename}:{it.lineno}" for it in tracer_warnings}
+    # The samples cannot show that all other rows take the traced path too.
+    if locations and (branches := locations & find_value_reads(model, arguments)):
+        raise OptimizationError(
+            f"{min(branches)} depends on the input's values in Python, but a graph would always take "
+            "the path of one row; use torch.where, or torch.jit.script"
+        )
+
+    # The others test shapes or constants. A dimension that never varied in the samples is fixed.
+    for location in sorted(locations):
         print(
             f"warning: {location} branches in Python; the graph always takes the path traced for one row"
         )
