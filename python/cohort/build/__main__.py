@@ -9,6 +9,7 @@ import sys
 import tempfile
 from pathlib import Path
 
+from ..files import InputError, decode_text
 from . import BuildError, codebuild, dockerfile
 from .buildah import Buildah
 from .registry import Registry
@@ -135,7 +136,8 @@ def main(scratch: Path) -> None:
         (scratch / "source").mkdir()
         os.chdir(scratch / "source")
         args = parse_arguments(codebuild.unpack(Path(source), Path()))
-        dockerfile_text = (args.file or args.context / "Dockerfile").read_text(errors="replace")
+        path = args.file or args.context / "Dockerfile"
+        dockerfile_text = decode_text(path.read_bytes(), path.name).replace("\r\n", "\n")
         build(args, dockerfile_text, scratch, [])
     else:
         # The client has already removed ignored files, and the Dockerfile may be outside the context.
@@ -148,5 +150,5 @@ if __name__ == "__main__":
         os.makedirs(parent := os.environ["COHORT_BUILD_SCRATCH"], exist_ok=True)
         with tempfile.TemporaryDirectory(dir=parent, ignore_cleanup_errors=True) as folder:
             main(Path(folder))
-    except (BuildError, OSError) as error:
+    except (BuildError, InputError, OSError) as error:
         sys.exit(f"error: {error}")

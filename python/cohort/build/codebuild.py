@@ -6,6 +6,7 @@ import shlex
 import zipfile
 from pathlib import Path
 
+from ..files import decode_text
 from . import BuildError
 
 MAX_SOURCE_BYTES = 50 << 30
@@ -27,7 +28,7 @@ def unpack(source: Path, folder: Path) -> list[str]:
                 if mode := member.external_attr >> 16 & 0o777:
                     os.chmod(path, mode)
             # The user's directory may contain a buildspec too. `open` picks the last entry with this name.
-            buildspec = archive.open("buildspec.yml").read(1 << 20).decode(errors="replace")
+            buildspec = decode_text(archive.open("buildspec.yml").read(1 << 20), "buildspec.yml")
     except (zipfile.BadZipFile, KeyError, StopIteration):
         buildspec = ""
 
