@@ -235,11 +235,15 @@ async fn wait_for_import(
                     version,
                 )
                 .await?;
-            } else if version.spec.source.is_some() && !version.spec.is_registered {
+            } else if may_be_outdated(&version) {
                 let id = &version.id;
-                eprintln!(
-                    "note: using `{id}` as it was imported, even if its data in S3 have changed since"
+                let message = format!(
+                    "cannot check from here whether the data of `{reference}` in S3 have changed \
+                     since their import"
                 );
+                return Err(CliError::usage(message).with_hint(format!(
+                    "specify `{id}` for the imported files, or run this on a host of the cluster"
+                )));
             }
         }
 
@@ -264,6 +268,15 @@ async fn wait_for_import(
             Err(CliError::usage(format!("model `{}` has no files: {reason}", version.id)))
         }
     }
+}
+
+/// Returns whether a version holds an earlier copy of a SageMaker model's data in S3.
+fn may_be_outdated(version: &RecordOf<Model>) -> bool {
+    let spec = &version.spec;
+    !spec.is_registered
+        && spec.from.is_none()
+        && spec.source.as_ref().is_some_and(|source| source.fingerprint.is_some())
+        && matches!(model::state(version), ModelState::Ready(_))
 }
 
 /// A model that this machine can read.
