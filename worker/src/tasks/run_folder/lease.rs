@@ -547,10 +547,11 @@ impl RunFolderLease {
             };
         }
 
-        if model_generation.is_some() && channel_server.is_some_and(|server| !server.is_alive()) {
+        // The output is checked last, so that a gap in it does not keep the model out of the store.
+        if model_generation.is_some() {
             let listing =
                 FolderListing::scan(&self.run.layout, view.clone(), &self.run.notes).await?;
-            listing.check_links_connected()?;
+            listing.check_complete()?;
         }
 
         // If a stop arrived while waiting for the store, the leader will not count this exit as a
@@ -580,7 +581,7 @@ impl RunFolderLease {
         let store = &self.store;
         let notes = &self.run.notes;
         let mut listing = FolderListing::scan(layout, view.clone(), notes).await?;
-        listing.check_links_connected()?;
+        listing.check_complete()?;
 
         let is_empty = listing.tree.total_bytes() == 0;
         if is_empty && listing.tree.entries.values().any(|entry| *entry != TreeEntry::Folder) {
@@ -605,7 +606,7 @@ impl RunFolderLease {
             let mut layout = layout.clone();
             layout.parts.push(LayoutPart::new(ENVIRONMENT_DIR, environment_dir));
             listing = FolderListing::scan(&layout, view, notes).await?;
-            listing.check_links_connected()?;
+            listing.check_complete()?;
         }
 
         let FolderListing { mut tree, locations, .. } = listing;
@@ -657,14 +658,18 @@ impl RunFolderLease {
             hasher.update(format!("{} {path}\n", file.hash()));
         }
         let sha256 = api::hex(hasher.finalize());
-        let program =
-            load_model_server(store, &tree, &task.workload, |text| notes.add(text)).await?;
+        let mut serving_problem = None;
+        let report_problem = |text: String| {
+            notes.add(text.clone());
+            serving_problem = Some(text);
+        };
+        let program = load_model_server(store, &tree, &task.workload, report_problem).await?;
         Ok(Some(ModelArtifact {
             program,
             key,
             sha256,
             bytes: tree.total_bytes(),
-            failed_check: tree.read_failed_check(store).await?,
+            failed_check: tree.read_failed_check(store).await?.or(serving_problem),
             ..ModelArtifact::default()
         }))
     }

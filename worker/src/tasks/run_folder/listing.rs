@@ -110,7 +110,7 @@ impl FolderListing {
 
     /// Fails if a result or the content of a link is missing, so that the files would only look
     /// complete.
-    pub(super) fn check_links_connected(&self) -> Result<(), StoreError> {
+    pub(super) fn check_complete(&self) -> Result<(), StoreError> {
         if let Some((path, problem)) = &self.missing_result {
             let path = path.display().to_string();
             return Err(StoreError::Host { path, problem: problem.clone() });
@@ -494,7 +494,7 @@ mod tests {
             FolderListing::scan_blocking(&layout, None, &LogNotes::default()).expect("read");
         // The root user can read any file.
         let is_readable = fs::read(root.path().join("model/weights")).is_ok();
-        assert_eq!(listing.check_links_connected().is_ok(), is_readable);
+        assert_eq!(listing.check_complete().is_ok(), is_readable);
     }
 
     #[test]
