@@ -25,6 +25,8 @@ from .files import InputError, format_value, open_decompressed
 INPUTS_FILE = "layout.json"
 MAX_CACHED_TEMPLATES = 256
 MAX_FAST_PATH_BYTES = 1 << 14
+# Ends the reader's note on a header that could as well be a record.
+GUESSED_HEADER_NOTE = "is treated as the header, although all cells are strings"
 
 
 class Table:

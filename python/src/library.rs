@@ -306,10 +306,10 @@ pub enum LibraryJobError {
         /// The setting.
         key: &'static str,
     },
-    /// A resumed job would change more than an encoding.
+    /// A resumed job would change more than an encoding or a header setting.
     #[error(
-        "--set {text}: only the `charset` in channels.NAME.content_type can change when this job \
-         is resumed; submit a new job instead"
+        "--set {text}: only the `header` and `charset` in channels.NAME.content_type can change \
+         when this job is resumed; submit a new job instead"
     )]
     UnsupportedChange {
         /// The override.

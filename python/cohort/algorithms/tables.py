@@ -44,6 +44,7 @@ CATEGORICAL_INDEX_FILE = "categorical_index.json"
 NON_DATA_FILE_PATTERN = re.compile(r"(readme|license)(\.md|\.txt)?", re.IGNORECASE)
 # The conventional label column names, shared with the other algorithms.
 LABEL_COLUMN_NAMES = ("label", "labels", "class", "target", "y")
+HEADER_PARAMETER = re.compile(r';\s*header\s*=\s*"?(present|absent)', re.IGNORECASE)
 
 # An all-gather: takes this instance's value, and returns the values of all instances.
 Gather = Callable[[Any], list[Any]]
@@ -248,6 +249,13 @@ class TableReader:
         self.uses_names = True
         channels = getattr(job, "channels", {})
         self.encodings = {name: it.encoding for name, it in channels.items() if it.encoding}
+        self.has_header = {
+            name: match[1].lower() == "present"
+            for name, it in channels.items()
+            if (match := HEADER_PARAMETER.search(it.content_type))
+        }
+        # A job that an earlier release started must resume on the rows that it began with.
+        self.may_guess_header = not getattr(job, "selects_files", True)
         # Differences from how an older release (a4043d3) read the data. Checkpoints from that release can be
         # resumed only if this list is empty.
         self.changes: list[str] = []
@@ -273,10 +281,13 @@ class TableReader:
             )
         if channel in self.encodings:
             options["encoding"] = self.encodings[channel]
+        if channel in self.has_header:
+            options["header"] = self.has_header[channel]
 
         with exit_on_channel_error(channel):
             if preparation := self.preparation:
                 frame = self.read_frame(files, like=self.like(preparation), **options)
+                self.refuse_guessed_header(frame)
             else:
                 frame, preparation = self.read_training_table(files, options)
             self.preparation = preparation
@@ -284,6 +295,17 @@ class TableReader:
                 self.log(f"channel {channel}: {note}")
                 self.changes.append(note)
             return frame, preparation
+
+    def refuse_guessed_header(self, frame: Frame) -> None:
+        is_guessed = any(note.endswith(table.GUESSED_HEADER_NOTE) for note in frame.notes)
+        # One batch of a partitioned table can have only strings, although others have numbers.
+        has_only_strings = all(column["type"] == "text" for column in frame.columns)
+        if is_guessed and has_only_strings and not self.may_guess_header:
+            raise InputError(
+                "all cells are strings, so the first row could be a record or a header: add "
+                "`; header=present` or `; header=absent` to the channel's content type, or set "
+                "`label` to a column's name"
+            )
 
     def used_columns(self, preparation: Preparation) -> list[int]:
         """Returns the column indices of the label, the features and the weights, in that order."""
@@ -316,6 +338,7 @@ class TableReader:
         types = {name: "text" for name in categorical_names if name in names}
 
         frame = self.read_frame(files, types=types, **options)
+        self.refuse_guessed_header(frame)
         if (
             self.is_positional
             and not frame.names

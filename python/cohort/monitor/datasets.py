@@ -36,8 +36,6 @@ TIME_TYPES = ("date", "timestamp")
 CLEAN_PREFIX = "\0clean "
 # Rows sampled to inspect the contents, such as whether a text column holds dates.
 SNIFF_ROWS = 1000
-# Ends the table reader's note on a header that could as well be a record.
-GUESSED_HEADER_NOTE = "is treated as the header, although all cells are strings"
 
 
 @dataclass(frozen=True)
@@ -176,11 +174,17 @@ def read(job: Job, source: Path, data_format: DatasetFormat, **options: Any) -> 
         return read_nested(job, files, options)
 
     # The reader does not guess if the first row has one of `names`.
-    is_guessed = any(note.endswith(GUESSED_HEADER_NOTE) for note in result.notes)
-    if is_guessed and "names" in options and table.rows:
+    is_guessed = any(note.endswith(reader.GUESSED_HEADER_NOTE) for note in result.notes)
+    if is_guessed and table.rows:
+        # Only the tables that Clarify joins to the dataset are read without `names`.
+        advice = (
+            "add --header yes or --header no, or set `header` in dataset_format"
+            if "names" in options
+            else "list its columns in `facet_headers` or `predicted_label_headers`"
+        )
         raise InputError(
             f"{format_value(source.name)} has only strings, so its first row could be a record or a "
-            "header: add --header yes or --header no, or set `header` in dataset_format"
+            f"header: {advice}"
         )
 
     for note in result.notes:

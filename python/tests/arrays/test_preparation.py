@@ -16,6 +16,7 @@ import pytest
 
 from cohort import boosting
 from cohort.algorithms import job, pictures, tables
+from cohort.algorithms.job import Channel
 from cohort.algorithms.preparation import Preparation
 from cohort.serving.formats import RequestError, read_rows
 from cohort.serving.tables import take_headers
@@ -36,14 +37,19 @@ def train(tmp_path):
     """
 
     def train(
-        content, is_requested=False, target=tables.AUTO, name="train.csv", charset="", **options
+        content,
+        is_requested=False,
+        target=tables.AUTO,
+        name="train.csv",
+        content_type="",
+        **options,
     ):
         path = tmp_path / name
         log = []
         path.parent.mkdir(exist_ok=True)
         path.write_bytes(content if isinstance(content, bytes) else content.encode())
 
-        channels = {"train": SimpleNamespace(encoding=charset)}
+        channels = {"train": Channel("train", tmp_path, content_type, False)}
         mock_job = SimpleNamespace(log=log.append, is_requested=is_requested, channels=channels)
         reader = tables.TableReader(options, target, lambda it: [it], mock_job)
         rows = reader.read("train", [path], tmp_path)
@@ -60,12 +66,25 @@ def parse_request(preparation, body, kind="text/csv"):
     )
 
 
+def test_a_table_of_strings_needs_a_known_name_or_its_header_setting(train):
+    text = "plan,town\nbasic,Bern\nplus,Bonn\n"
+    with pytest.raises(SystemExit, match="header=present"):
+        train(text, label="1")
+
+    assert len(train(text, label="plan")[1].labels) == 2
+    for header, row_count in (("present", 2), ("absent", 3)):
+        _, rows, _ = train(text, content_type=f"text/csv; header={header}", label="1")
+        assert len(rows.labels) == row_count
+
+
 def test_a_spreadsheet_export_and_its_requests_parse_to_the_same_values(train):
     text = (
         "Flats\n\nArea;Town;Rent\n" + "980;Тверь;7,5\n1.250;Москва;12,5\n" * 10 + "Total;;200,0\n"
     )
     text = text.replace("Total;;200,0", "22.300;Total;200,0")
-    model, rows, log = train(text.encode("cp1251"), charset="cp1251", label="rent")
+    model, rows, log = train(
+        text.encode("cp1251"), content_type="text/csv; charset=cp1251", label="rent"
+    )
 
     assert rows.features[:2].tolist() == [[980, 1], [1250, 0]]
     assert rows.labels.tolist() == [7.5, 12.5] * 10

@@ -417,7 +417,9 @@ impl TableHead {
             Some(true) => HeaderVerdict::Header,
             None if !options.is_exact => {
                 match classify_first_row(&lines[candidate], &lines[candidate + 1..], options) {
-                    HeaderVerdict::AllText if !is_first_file => HeaderVerdict::DataRow,
+                    HeaderVerdict::AllText if !is_first_file || options.continues_table => {
+                        HeaderVerdict::DataRow
+                    }
                     other => other,
                 }
             }

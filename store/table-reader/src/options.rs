@@ -42,6 +42,9 @@ pub struct ReadOptions {
     pub sheet: Option<String>,
     /// Whether the first row has names.
     pub header: Option<bool>,
+    /// The files are a later share of a table, so a row of only strings is a header only if it has
+    /// known names.
+    pub continues_table: bool,
     /// The number of lines above the table.
     #[serde(rename = "skip")]
     pub skip_lines: Option<usize>,

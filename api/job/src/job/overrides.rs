@@ -40,8 +40,9 @@ impl JobSpec {
             let section = text.split(['.', '=']).next().unwrap_or_default();
             if !SECTIONS_CHANGEABLE_ON_RESUME.contains(&section) {
                 return Err(JobError::InvalidValue(format!(
-                    "--set {text}: only {} and the `charset` in channels.NAME.content_type can \
-                     change when a job is resumed; submit a new job instead",
+                    "--set {text}: only {} and the `header` and `charset` in \
+                     channels.NAME.content_type can change when a job is resumed; submit a new job \
+                     instead",
                     SECTIONS_CHANGEABLE_ON_RESUME.join(", ")
                 )));
             }
@@ -77,12 +78,13 @@ pub fn content_type_override(text: &str) -> Option<(&str, &str)> {
     Some((name, unquoted.unwrap_or(value)))
 }
 
-/// Returns whether a new content type differs from the old one only in its `charset`. If there was
-/// none, it may also name the format.
+/// Returns whether a new content type differs from the old one only in its `charset` and `header`.
+/// If there was none, it may also name the format.
 pub fn changes_only_encoding(old: Option<&str>, new: &str) -> bool {
     let other_parts = |content_type: &str| -> Vec<String> {
         let parts = content_type.split(';').map(|part| part.trim().to_owned());
-        parts.filter(|part| !part.to_lowercase().starts_with("charset=")).collect()
+        let may_change = |part: &str| part.starts_with("charset=") || part.starts_with("header=");
+        parts.filter(|part| !may_change(&part.to_lowercase())).collect()
     };
     let new_parts = other_parts(new);
     match old {
@@ -133,13 +135,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_charset_of_a_content_type_may_change() {
+    fn only_the_charset_and_header_of_a_content_type_may_change() {
         let text = "channels.train.content_type=text/csv; charset=cp1252";
         assert_eq!(content_type_override(text), Some(("train", "text/csv; charset=cp1252")));
         assert_eq!(content_type_override("channels.train.uri=a.csv"), None);
 
         for (old, new, expected) in [
             (None, "text/csv; charset=cp1252", true),
+            (None, "text/csv; header=present", true),
             (Some("text/csv;label_size=0"), "text/csv; label_size=0; charset=cp1252", true),
             (Some("text/csv; charset=cp1250"), "text/csv; charset=cp1252", true),
             (Some("text/csv; label_size=0"), "text/csv; charset=cp1252", false),

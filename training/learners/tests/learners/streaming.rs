@@ -127,6 +127,20 @@ fn a_spreadsheet_export_is_cut_outside_its_quoted_line_breaks() {
 }
 
 #[test]
+fn the_header_of_a_table_of_strings_is_not_guessed() {
+    let rows = sorted_rows(|class, x, _| {
+        let town = if x > 0.0 { "Bern" } else { "Bonn" };
+        format!("{},{town}\n", ["owl", "cat", "dog"][class as usize])
+    });
+    let unusual_start = format!("fox,Rome\n{rows}");
+    let error = open_stream(CountingFiles::from_csv(unusual_start.clone())).unwrap_err();
+    assert!(error.to_string().contains("header=absent"), "{error}");
+
+    // The first file shows that there is no header, so the second one keeps its first row.
+    assert_same_rows(&[("a.csv", rows.as_bytes()), ("b.csv", unusual_start.as_bytes())]);
+}
+
+#[test]
 fn parquet_is_cut_between_row_groups() {
     let schema = "message rows { required double label; required double x; }";
     let schema = Arc::new(parse_message_type(schema).unwrap());

@@ -41,6 +41,7 @@ pub(crate) fn read(
     // Outside requests, malformed rows are reported and skipped.
     options.drops_invalid_cells = !options.is_request;
     options.merges_spellings = schema.is_none();
+    options.continues_table = schema.is_some() && plan.is_training();
     // The content type's `exact` parameter turns off format inference, so sampling one row
     // suffices. Every cell is still validated below.
     options.limit = (options.is_exact && options.is_request).then_some(1);
@@ -54,11 +55,20 @@ pub(crate) fn read(
         return Ok(());
     }
 
+    // The reader does not guess if the first row has the label's or another listed column's name.
+    let is_header_in_doubt = !options.is_request
+        && table.notes.iter().any(|note| note.ends_with("although all cells are strings"));
+    let doubtful_part = table.parts.iter().find(|it| is_header_in_doubt && it.is_header_guessed);
+
     let roles = match &schema {
         Some(schema) => roles_from_schema(&table, schema, plan),
         None => plan.init_from_table(&table),
     };
-    let roles = roles.map_err(|message| format!("{}: {message}", table.parts[0].name))?;
+    let hint = match doubtful_part {
+        Some(_) => "; if the first row is a record, add `; header=absent` to the content type",
+        None => "",
+    };
+    let roles = roles.map_err(|message| format!("{}: {message}{hint}", table.parts[0].name))?;
     collector.is_inferred_category = plan.inferred_category_flags();
     if let Some(schema) = schema.as_ref().filter(|_| plan.is_training() && plan.layout.is_some()) {
         warn_of_new_columns(&table, schema, collector);
@@ -74,10 +84,7 @@ pub(crate) fn read(
     notes.for_each(|note| collector.findings.note(note));
 
     let plan = &*plan;
-    // The reader does not guess if the first row has the label's or another listed column's name.
-    let is_header_in_doubt = schema.is_none()
-        && plan.is_training()
-        && table.notes.iter().any(|note| note.ends_with("although all cells are strings"));
+    let rows_before_table = collector.rows_seen;
     for name in names.into_iter().filter(|name| table.parts.iter().all(|it| it.name != *name)) {
         collector.findings.record_skipped_file("holds no rows", name);
     }
@@ -96,13 +103,15 @@ pub(crate) fn read(
             parse_in_parallel(blocks, plan, collector, |it| parser.parse(it, plan))
         })?;
         collector.is_layout_tentative = false;
-        // A file without further rows is empty either way.
-        if is_header_in_doubt && part.is_header_guessed && collector.rows_seen > rows_before {
+        // A table without further rows is refused as empty instead.
+        if let Some(doubtful_part) = doubtful_part
+            && collector.rows_seen > rows_before_table
+        {
             return Err(format!(
                 "{}: all cells are strings, so its first row could be a record or a header: add \
                  `; header=present` or `; header=absent` to the channel's content type, or name \
                  the label column",
-                part.name
+                doubtful_part.name
             ));
         }
         collector.finish_file(rows_before);

@@ -17,7 +17,7 @@ use super::{read_json, write_json};
 use crate::collector::RowCollector;
 use crate::columns::ColumnSchema;
 use crate::formats::{self, Format};
-use crate::options::{TableOptions, TargetKind};
+use crate::options::{TableOptions, TargetKind, parse_column_list};
 use crate::plan::{ParsePlan, ReadPurpose};
 use crate::preprocessor::Preprocessor;
 use crate::progress::ProgressCounter;
@@ -111,8 +111,14 @@ impl PartitionReader {
     fn plan_partitions(&self, files: &[usize], count: u32) -> Result<PartitionPlan, DataError> {
         let channel = self.channel();
         let mut plan = self.parse_plan()?;
+        let mut header_names = plan.label_names();
+        for list in [&self.options.categorical_columns, &self.options.ignored_columns] {
+            header_names.extend(parse_column_list(list));
+        }
         let options = ReadOptions {
-            header_names: plan.label_names(),
+            header_names,
+            // The sample below refuses a first file whose header is in doubt.
+            continues_table: plan.is_training(),
             model: plan.input_schema().ok().map(|schema| schema.inputs),
             ..plan.reader_options.clone()
         };
