@@ -36,6 +36,10 @@ pub const GIT_SECRET_PREFIX: &str = "git ";
 /// The prefix of an environment variable's value that the leader has encrypted.
 pub const SEALED_PREFIX: &str = "sealed:";
 
+/// The environment variable that makes an algorithm choose its files as the built-in ones do. The
+/// jobs of earlier releases lack it, and so resume on all files.
+pub const DATA_FILES_VARIABLE: &str = "COHORT_DATA_FILES";
+
 /// The readiness timeout of a replica's program, in seconds. Without this variable, only the
 /// leader's limit applies.
 pub const PING_VARIABLE: &str = "COHORT_PING_SECONDS";
@@ -267,12 +271,18 @@ impl CommandSpec {
     pub const FP8_LEVEL: u32 = 9;
     /// The level from which a transform can resume with another header setting or content type.
     pub const REVISED_TRANSFORM_LEVEL: u32 = 9;
+    /// The level from which Python algorithms follow [`DATA_FILES_VARIABLE`].
+    pub const DATA_FILES_LEVEL: u32 = 9;
 
     /// Returns the protocol level that a worker needs to read this spec. A worker with a lower
     /// level would fail to read the spec and disconnect, so the leader does not send it such tasks.
     pub fn level(&self) -> u32 {
         if self.transform.as_ref().is_some_and(|work| work.batch.revision > 0) {
             return Self::REVISED_TRANSFORM_LEVEL;
+        }
+        // An earlier worker would read all files, unlike the other ranks or a later attempt.
+        if !self.channels.is_empty() && self.environment.contains_key(DATA_FILES_VARIABLE) {
+            return Self::DATA_FILES_LEVEL;
         }
         if !self.added_modules().is_empty() || self.module() == Some(FOLLOW_MODULE) {
             return Self::DATA_ENGINE_LEVEL;
@@ -643,6 +653,19 @@ mod tests {
 
         spec.environment.insert("DB_PASSWORD".into(), format!("{SEALED_PREFIX}0a"));
         assert_eq!(spec.level(), CommandSpec::SEALED_VARIABLES_LEVEL);
+    }
+
+    #[test]
+    fn a_job_that_selects_its_files_needs_a_worker_that_does_so() {
+        let mut spec = CommandSpec::new("a".parse().expect("a name"), vec!["true".into()]);
+        spec.environment.insert(DATA_FILES_VARIABLE.into(), "dataset".into());
+        assert_eq!(spec.level(), 0, "without channels, it reads no files");
+
+        spec.channels.insert("train".into(), "file:///data".into());
+        assert_eq!(spec.level(), CommandSpec::DATA_FILES_LEVEL);
+
+        spec.environment.clear();
+        assert_eq!(spec.level(), 0, "a job of an earlier release");
     }
 
     #[test]
