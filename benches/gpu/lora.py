@@ -19,6 +19,8 @@ def measure(task: Task, inputs: Inputs) -> None:
     workload = host.workload(NAME)
     settings = workload.batch_settings() | speed.TIMING_SETTINGS
     settings |= {"model.from": BASE_MODEL, "hyperparameters.lora_rank": workload.lora_rank}
+    # The generated weights repeat or are mostly zeros, so the end token can look untrained.
+    settings["hyperparameters.unlearnable_data"] = "allow"
     settings["channels.train.uri"] = str(inputs.corpus.sample)
     cluster = Cluster(task, host, folder=folder)
     (folder / REUSABLE_MARKER).unlink()
