@@ -73,6 +73,27 @@ fn write_script(folder: &Path) -> PathBuf {
 }
 
 #[test]
+fn a_command_resumes_on_changed_data_only_on_request() {
+    let folder = &*new_scratch_dir();
+    let code_dir = write_script(folder);
+    let data_file = folder.join("rows.txt");
+    fs::write(&data_file, "1").expect("written");
+    let (_cluster, dir) = start_cluster(folder, "only", "");
+    let run_line = |line: &str| run_in(&code_dir, &dir, line);
+
+    let data = format!("--data train={}", data_file.display());
+    run_line(&format!("run --name count {data} -- sh count.sh")).expect_code(1);
+    assert_output_contains(&run_line("resume count --attach").expect_code(1), "start 2");
+
+    fs::write(&data_file, "2").expect("written");
+    for line in ["resume count", "resume count --attach"] {
+        assert_output_contains(&run_line(line).expect_code(EXIT_CONFLICT), "have changed");
+    }
+    let resumed_run = run_line("resume count --attach --allow-changed-data").expect_code(0);
+    assert_output_contains(&resumed_run, "start 3");
+}
+
+#[test]
 fn a_command_continues_on_new_clusters_with_its_code_and_files() {
     let folder = &*new_scratch_dir();
     let code_dir = write_script(folder);

@@ -192,7 +192,7 @@ pub struct ResumeArgs {
     /// For a command from another cluster: resume with this number of processes.
     #[arg(long, value_name = "N")]
     pub ranks: Option<std::num::NonZeroU32>,
-    /// For a command from another cluster: continue although its data have changed.
+    /// For a command: continue although its data have changed.
     #[arg(long)]
     pub allow_changed_data: bool,
     /// Run the job on this machine without a cluster. Needs --dir with the folder of its first run, or --config with its store.

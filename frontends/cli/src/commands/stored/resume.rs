@@ -1,5 +1,5 @@
 //! `cluster resume` for a run that another cluster left in the store. This cluster *adopts* the
-//! run: it copies the saved state and continues from there.
+//! run: it copies the saved state and continues from there. A run of this cluster is only checked.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use super::adopt::{LaunchedRun, adopt_run};
 use super::{data, lookup};
 use crate::args::{GlobalArgs, ResumeArgs};
 use crate::commands::job_file::apply_resume_overrides;
-use crate::commands::{binary, run, source};
+use crate::commands::{binary, run, source, transform};
 use crate::context::{ClusterAccess, cluster_dir};
 use crate::error::{CliError, Result};
 use crate::output;
@@ -42,6 +42,7 @@ pub async fn resume_from_store(
             );
         }
         check_no_further_copy(client, &args.name).await?;
+        Box::pin(check_own_command_data(access, client, args)).await?;
         return Ok(None);
     }
 
@@ -77,16 +78,55 @@ pub async fn resume_from_store(
     let changes =
         data::describe_changes(&run.spec, &run.datasets, &spec, &access.store_config()?).await;
     // A job's ranks reject changed training data themselves.
-    if matches!(spec, WorkloadSpec::Command(_)) && !changes.is_empty() && !args.allow_changed_data {
-        let message =
-            format!("cannot resume `{}`: {}", run.name, output::sanitize(&changes.join("; ")));
-        return Err(CliError::new(ExitClass::Conflict, message)
-            .with_hint("restore the data, or add --allow-changed-data"));
+    if matches!(spec, WorkloadSpec::Command(_)) && !args.allow_changed_data {
+        refuse_changed_data(&args.name, &changes)?;
     }
     for change in changes {
         eprintln!("warning: {}", output::sanitize(&change));
     }
     adopt_run(client, &run, spec).await.map(Some)
+}
+
+/// Refuses to continue a command of this cluster on other data than it last ran with.
+async fn check_own_command_data(
+    access: &ClusterAccess,
+    client: &ClusterClient,
+    args: &ResumeArgs,
+) -> Result<()> {
+    let name = args.name.as_str();
+    // The leader resumes a job in preference to a command of the same name.
+    if args.allow_changed_data || (!args.attach && client.workload(KIND_JOB, name).await.is_ok()) {
+        return Ok(());
+    }
+    let record = match client.workload(KIND_COMMAND, name).await {
+        Ok(record) => record,
+        Err(error) if error.exit_class() == ExitClass::Unavailable => return Err(error.into()),
+        // Any other rejection surfaces when the record is resumed.
+        Err(_) => return Ok(()),
+    };
+
+    let will_restart = matches!(record.status.phase, Phase::Stopped | Phase::Failed);
+    if !will_restart || data::channel_uris(&record.spec).is_empty() {
+        return Ok(());
+    }
+    // A transform is resumed after its input has been corrected, and keeps no state across files.
+    if transform::find(client, name).await?.is_some() {
+        return Ok(());
+    }
+
+    let datasets = &record.status.tracking.datasets;
+    let changes =
+        data::describe_changes(&record.spec, datasets, &record.spec, &access.store_config()?).await;
+    refuse_changed_data(name, &changes)
+}
+
+fn refuse_changed_data(name: &str, changes: &[String]) -> Result<()> {
+    if changes.is_empty() {
+        return Ok(());
+    }
+    let message = format!("cannot resume `{name}`: {}", output::sanitize(&changes.join("; ")));
+    Err(CliError::new(ExitClass::Conflict, message)
+        .with_hint("restore the data, or add --allow-changed-data"))
 }
 
 /// Returns `false` only if the leader reports "not found". A rejection, such as an ambiguous name,
