@@ -151,7 +151,7 @@ impl OpenIdIdentity {
         let existing_user = users.iter().find(|user| user.spec.subject == self.subject);
         let project_exists =
             |name: &str| name == DEFAULT_PROJECT || projects.iter().any(|it| it.id == name);
-        let spec = self.build_user_spec(
+        let mut spec = self.build_user_spec(
             &request.options.openid,
             existing_user.map(|it| it.spec.clone()).unwrap_or_default(),
             project_exists,
@@ -172,9 +172,18 @@ impl OpenIdIdentity {
             _ => return Err(self.no_role_message(&request.options.openid)),
         };
 
-        if has_role && !spec.is_administrator && users.iter().all(|it| it.spec.is_administrator) {
+        // Without roles, a member's jobs could read the token. An earlier member shows that an
+        // administrator has accepted that.
+        let is_member = |spec: &UserSpec| !spec.is_administrator && !spec.roles.is_empty();
+        if is_member(&spec) && !users.iter().any(|it| is_member(&it.spec)) {
             let permissions = client.whoami().await.map_err(|error| error.to_string())?;
             if !permissions.are_roles_on {
+                // The keys and sessions of a former administrator must still lose their access.
+                if existing_user.is_some() {
+                    spec.roles.clear();
+                    let user = client.apply::<User>(name, &spec, Default::default(), expected);
+                    user.await.map_err(|error| error.to_string())?;
+                }
                 let message = "roles are off, so only administrators can sign in: ask one to run \
                                `cluster roles on`";
                 return Err(message.into());

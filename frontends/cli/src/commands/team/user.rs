@@ -110,7 +110,8 @@ pub async fn execute(global: &GlobalArgs, command: UserCommand) -> Result<()> {
         UserCommand::Add(args) => {
             let mut spec = UserSpec::default();
             args.apply_to(&mut spec)?;
-            if !spec.is_administrator {
+            // A name that is taken is refused below, and must not turn roles on.
+            if !spec.is_administrator && client.record::<User>(args.name.as_str()).await.is_err() {
                 args.protect_token(global, &client).await?;
             }
             client.apply::<User>(args.name, &spec, BTreeMap::new(), Precondition::Absent).await?
