@@ -15,7 +15,7 @@ use super::adopt::{LaunchedRun, adopt_run};
 use super::{data, lookup};
 use crate::args::{GlobalArgs, ResumeArgs};
 use crate::commands::job_file::apply_resume_overrides;
-use crate::commands::{binary, run, source, transform};
+use crate::commands::{binary, label, run, source, transform};
 use crate::context::{ClusterAccess, cluster_dir};
 use crate::error::{CliError, Result};
 use crate::output;
@@ -109,8 +109,10 @@ async fn check_own_command_data(
     if !will_restart || data::channel_uris(&record.spec).is_empty() {
         return Ok(());
     }
-    // A transform is resumed after its input has been corrected, and keeps no state across files.
-    if transform::find(client, name).await?.is_some() {
+    // Transforms and labeling jobs are meant to resume after their input has been corrected.
+    if transform::find(client, name).await?.is_some()
+        || label::find_job(client, name).await?.is_some()
+    {
         return Ok(());
     }
 
