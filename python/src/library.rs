@@ -14,15 +14,13 @@ use api::schema::{
     MetricDirection, channel, metric,
 };
 use api::spec::command::CommandSpec;
+pub use api::spec::command::DATA_FILES_VARIABLE;
 use api::spec::limit::TimeLimit;
 use serde::Deserialize;
 use toml::Spanned;
 
 /// The environment variable that holds a job's seed.
 pub const SEED_VARIABLE: &str = "COHORT_SEED";
-/// The environment variable that makes an algorithm choose its files as the built-in ones do. The
-/// jobs of earlier releases lack it, and so resume on all files.
-pub const DATA_FILES_VARIABLE: &str = "COHORT_DATA_FILES";
 /// The environment variable that holds the content types of a job's channels, as a JSON object.
 pub(crate) const CONTENT_TYPES_VARIABLE: &str = "COHORT_CONTENT_TYPES";
 
