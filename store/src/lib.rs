@@ -88,6 +88,7 @@ pub use storage_class::move_to_storage_class;
 pub use store::{ObjectInfo, Store, retry_for, with_retries};
 pub use streams::ObjectReader;
 pub use trees::import::{complete_import, import_model, import_weights, join_models, sha256_of};
+pub use trees::names::{escape_name, unescape_name};
 pub use trees::saved::EXIT_MESSAGE_FILE;
 pub use trees::source::{
     delete_old_sources, largest_folders, restore_source, save_source, source_read_prefixes,

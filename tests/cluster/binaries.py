@@ -214,6 +214,8 @@ def model_server():
         output = cluster(f"run --name invalid -- {save_model}")
         expect("cohort-server.json is invalid: `command` is empty", output)
         expect("saved model `invalid:1`", output)
+        refusal = cluster("deploy invalid", code=2)
+        expect("`invalid:1` cannot be served: its cohort-server.json is invalid", refusal)
 
 
 def example():

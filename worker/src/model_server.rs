@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use api::Name;
+use api::display::truncate;
 use api::spec::command::{BINARY_COPY_VARIABLE, CommandSpec};
 use serde::Deserialize;
 use serde::de::Error;
@@ -14,6 +15,8 @@ pub const MODEL_SERVER_FILE: &str = "cohort-server.json";
 pub(crate) const MISSING_PACKAGES_FILE: &str = "cohort-missing-packages.txt";
 /// The command becomes part of the model's record, which must stay small.
 const MAX_FILE_BYTES: u64 = 64 << 10;
+/// A parser's error can quote the file, and becomes part of the model's record.
+const MAX_ERROR_CHARS: usize = 500;
 
 #[derive(Deserialize)]
 struct ServerFile {
@@ -34,20 +37,18 @@ pub fn parse_model_server(name: Name, json: &[u8]) -> serde_json::Result<Command
     Ok(CommandSpec { sagemaker: true, environment, ..CommandSpec::new(name, command) })
 }
 
-/// Returns the server of an uploaded model, if it has one. If the model cannot be served as its
-/// run intended, the reason goes to `report_problem`, so that the model is still saved.
+/// Returns the server of an uploaded model, if it has one, and the reason if the model cannot be
+/// served as its run intended. That is no error, so that the model is still saved.
 pub(crate) async fn load_model_server(
     store: &Store,
     model_files: &FileTree,
     name: &Name,
-    mut report_problem: impl FnMut(String),
-) -> Result<Option<Box<CommandSpec>>, StoreError> {
-    if let Some(path) = model_files.entries.keys().find(|it| it.ends_with(MISSING_PACKAGES_FILE)) {
-        report_problem(format!("the model lacks local packages of its run: its `{path}` says why"));
-    }
-
+) -> Result<(Option<Box<CommandSpec>>, Option<String>), StoreError> {
+    let marker = model_files.entries.keys().find(|it| it.ends_with(MISSING_PACKAGES_FILE));
+    let missing_packages =
+        marker.map(|path| format!("it lacks local packages of its run, as its `{path}` explains"));
     let Some(TreeEntry::File(file)) = model_files.entries.get(MODEL_SERVER_FILE) else {
-        return Ok(None);
+        return Ok((None, missing_packages));
     };
 
     let server = if file.bytes > MAX_FILE_BYTES {
@@ -56,10 +57,13 @@ pub(crate) async fn load_model_server(
         let json = store.get_bounded(&file.key, MAX_FILE_BYTES).await?;
         parse_model_server(name.clone(), &json)
     };
-    if let Err(error) = &server {
-        report_problem(format!("the model's {MODEL_SERVER_FILE} is invalid: {error}"));
-    }
-    Ok(server.ok().map(Box::new))
+    Ok(match server {
+        Ok(server) => (Some(Box::new(server)), missing_packages),
+        Err(error) => {
+            let error = truncate(&error.to_string(), MAX_ERROR_CHARS);
+            (None, Some(format!("its {MODEL_SERVER_FILE} is invalid: {error}")))
+        }
+    })
 }
 
 /// Makes `program`, which has the packages and variables of the run, start the model's server.
@@ -74,4 +78,27 @@ pub(crate) fn with_model_server(
     // The model may have a file with the name of the binary that trained it.
     program.shell.remove(BINARY_COPY_VARIABLE);
     Box::new(program)
+}
+
+#[cfg(test)]
+mod tests {
+    use store::StoredFile;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_model_without_its_local_packages_cannot_be_served() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let uri = format!("file://{}", folder.path().join("store").display());
+        let store = Store::open(&Default::default(), &uri).expect("opens");
+        let name: Name = "a".parse().expect("a name");
+        let file = StoredFile { key: String::new(), bytes: 1, modified_ns: 0, mode: 0o644 };
+
+        for (path, has_problem) in [("weights", false), (MISSING_PACKAGES_FILE, true)] {
+            let mut files = FileTree::default();
+            files.entries.insert(format!("folder/{path}"), TreeEntry::File(file.clone()));
+            let (_, problem) = load_model_server(&store, &files, &name).await.expect("read");
+            assert_eq!(problem.is_some_and(|it| it.contains("local packages")), has_problem);
+        }
+    }
 }

@@ -62,6 +62,9 @@ pub struct ModelArtifact {
     /// Why the model failed its quality check. Read it with [`Self::failed_check_reason`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failed_check: Option<String>,
+    /// Why the model cannot be served as its run intended, such as an invalid server file.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub serving_problem: Option<String>,
 }
 
 impl ModelArtifact {

@@ -4,6 +4,7 @@ mod conflicts;
 mod failed_check;
 pub(crate) mod import;
 mod links;
+pub(crate) mod names;
 pub(crate) mod saved;
 pub(crate) mod source;
 pub(crate) mod tree;

@@ -19,6 +19,7 @@ use object_store::PutPayload;
 use serde::{Deserialize, Serialize};
 
 use super::conflicts::conflict_copy;
+use super::names::{escape_name, unescape_name};
 use crate::error::StoreError;
 use crate::keys;
 use crate::store::{Store, retry_for, with_retries};
@@ -63,6 +64,31 @@ pub struct StoredFile {
     pub modified_ns: u64,
     /// The Unix permission bits.
     pub mode: u32,
+}
+
+/// How a tree's escaped names, see [`escape_name`], appear in a local folder.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum LocalNames {
+    /// As in the tree, so that all names are UTF-8.
+    Escaped,
+    /// As the program wrote them.
+    Original,
+}
+
+impl LocalNames {
+    fn to_local(self, text: &str) -> PathBuf {
+        match self {
+            Self::Escaped => PathBuf::from(text),
+            Self::Original => PathBuf::from(unescape_name(text)),
+        }
+    }
+
+    fn to_text(self, path: &Path) -> Option<String> {
+        match self {
+            Self::Escaped => path.to_str().map(str::to_owned),
+            Self::Original => Some(escape_name(path.as_os_str())),
+        }
+    }
 }
 
 /// Maps tree paths to local paths. Usually this is just a root folder.
@@ -132,10 +158,22 @@ impl FileTree {
     /// # Errors
     /// Fails if the folder cannot be read, or a name in it is not UTF-8.
     pub fn scan_folder(root: &Path) -> Result<Self, StoreError> {
-        Self::scan_matching(root, |_| true)
+        Self::scan_matching(root, LocalNames::Escaped, |_| true)
     }
 
-    fn scan_matching(root: &Path, is_wanted: impl Fn(&Path) -> bool) -> Result<Self, StoreError> {
+    /// Like [`Self::scan_folder`], but escapes the names that are not UTF-8.
+    ///
+    /// # Errors
+    /// Fails if the folder cannot be read.
+    pub fn scan_with_original_names(root: &Path) -> Result<Self, StoreError> {
+        Self::scan_matching(root, LocalNames::Original, |_| true)
+    }
+
+    fn scan_matching(
+        root: &Path,
+        names: LocalNames,
+        is_wanted: impl Fn(&Path) -> bool,
+    ) -> Result<Self, StoreError> {
         let mut tree = Self::default();
         let mut folders = vec![root.to_owned()];
         while let Some(folder) = folders.pop() {
@@ -146,7 +184,7 @@ impl FileTree {
             };
             for entry in entries {
                 let path = entry.map_err(to_store_error)?.path();
-                if is_wanted(&path) && tree.add_path(root, &path)? {
+                if is_wanted(&path) && tree.add_entry(root, &path, names)? {
                     folders.push(path);
                 }
             }
@@ -161,6 +199,15 @@ impl FileTree {
     /// # Errors
     /// Fails if the entry cannot be read or its name is not UTF-8.
     pub fn add_path(&mut self, root: &Path, path: &Path) -> Result<bool, StoreError> {
+        self.add_entry(root, path, LocalNames::Escaped)
+    }
+
+    fn add_entry(
+        &mut self,
+        root: &Path,
+        path: &Path,
+        names: LocalNames,
+    ) -> Result<bool, StoreError> {
         let to_store_error = |error| StoreError::from_local_io(path, &error);
         let non_utf8_error = || StoreError::Host {
             path: path.display().to_string(),
@@ -168,7 +215,7 @@ impl FileTree {
         };
 
         let relative_path = path.strip_prefix(root).unwrap_or(path);
-        let name = relative_path.to_str().ok_or_else(non_utf8_error)?.to_owned();
+        let name = names.to_text(relative_path).ok_or_else(non_utf8_error)?;
         let metadata = match fs::symlink_metadata(path) {
             // The entry was deleted after its folder was listed.
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(false),
@@ -190,7 +237,7 @@ impl FileTree {
                     .join(internal_target),
                 Err(_) => target,
             };
-            TreeEntry::Link { target: target.to_str().ok_or_else(non_utf8_error)?.to_owned() }
+            TreeEntry::Link { target: names.to_text(&target).ok_or_else(non_utf8_error)? }
         } else if metadata.is_dir() {
             TreeEntry::Folder
         } else {
@@ -417,15 +464,40 @@ impl FileTree {
         root: &Path,
         keep_extra_files: bool,
     ) -> Result<(), StoreError> {
+        self.restore_as(store, root, keep_extra_files, LocalNames::Escaped).await
+    }
+
+    /// Like [`Self::restore`], but gives files with escaped names their own names back, for the
+    /// program that wrote them.
+    ///
+    /// # Errors
+    /// Fails on a store error, or if a file cannot be written.
+    pub async fn restore_with_original_names(
+        &self,
+        store: &Store,
+        root: &Path,
+        keep_extra_files: bool,
+    ) -> Result<(), StoreError> {
+        self.restore_as(store, root, keep_extra_files, LocalNames::Original).await
+    }
+
+    async fn restore_as(
+        &self,
+        store: &Store,
+        root: &Path,
+        keep_extra_files: bool,
+        names: LocalNames,
+    ) -> Result<(), StoreError> {
         let to_store_error = |path: &Path| {
             let path = path.to_owned();
             move |error| StoreError::from_local_io(&path, &error)
         };
         fs::create_dir_all(root).map_err(to_store_error(root))?;
 
-        // A name that is not UTF-8 is in no tree, so its file is left alone.
-        let local_tree = Self::scan_matching(root, |path| {
-            path.file_name().is_some_and(|name| name.to_str().is_some())
+        // A file whose name cannot be in this tree is left alone.
+        let local_tree = Self::scan_matching(root, names, |path| {
+            names == LocalNames::Original
+                || path.file_name().is_some_and(|name| name.to_str().is_some())
         })?;
         let should_keep =
             |path: &String, local_entry: &TreeEntry| match (self.entries.get(path), local_entry) {
@@ -443,7 +515,7 @@ impl FileTree {
             .rev()
             .filter(|(path, local_entry)| !should_keep(path, local_entry))
         {
-            let path = root.join(path);
+            let path = root.join(names.to_local(path));
             match entry {
                 TreeEntry::Folder => fs::remove_dir_all(&path),
                 TreeEntry::File(_) | TreeEntry::Link { .. } => fs::remove_file(&path),
@@ -458,7 +530,7 @@ impl FileTree {
         let mut files = Vec::new();
         let mut links = Vec::new();
         for (path, entry) in new_entries {
-            let path = root.join(path);
+            let path = root.join(names.to_local(path));
             match entry {
                 TreeEntry::Folder => fs::create_dir_all(&path).map_err(to_store_error(&path))?,
                 TreeEntry::File(file) => files.push((path, file)),
@@ -484,7 +556,7 @@ impl FileTree {
         // them.
         links.iter().try_for_each(|(path, _)| create_parent(path))?;
         for (path, target) in links {
-            symlink(target, &path).map_err(to_store_error(&path))?;
+            symlink(names.to_local(target), &path).map_err(to_store_error(&path))?;
         }
         Ok(())
     }

@@ -4,8 +4,8 @@ use std::fs;
 
 use crate::common::host::lacks_user_namespaces;
 use crate::common::{
-    build_cli_command, cluster_up_with_slots, eventually, invoke_cli, new_scratch_dir, repo_path,
-    run,
+    build_cli_command, cluster_up_with_slots, eventually, invoke_cli, list_files_under,
+    new_scratch_dir, repo_path, run,
 };
 use crate::sagemaker::{find_python, run_client_script};
 
@@ -74,6 +74,35 @@ fn symlinks_and_deletions_survive_a_restart_and_delete_cleans_up_the_worker() {
     fs::create_dir_all(worker_copy.join("saved")).expect("created");
     let _cluster = cluster_up_with_slots(&dir, 1, &[]);
     eventually("the copy is deleted again", || (!worker_copy.exists()).then_some(()));
+}
+
+#[test]
+fn an_unreadable_result_fails_the_run_but_the_rest_of_the_model_is_saved() {
+    // The root user can read any file.
+    if nix::unistd::geteuid().is_root() {
+        return;
+    }
+
+    let folder = &*new_scratch_dir();
+    let dir = folder.join("c");
+    let _cluster = cluster_up_with_slots(&dir, 1, &[]);
+    for (name, variable) in [("in-model", "CLUSTER_MODEL_DIR"), ("in-output", "CLUSTER_OUTPUT_DIR")]
+    {
+        let script = format!(
+            "echo 1 > $CLUSTER_MODEL_DIR/weights; cd ${variable}; echo 2 > locked; chmod 0 locked"
+        );
+        let args = ["run", "--name", name, "--retries", "0", "--", "sh", "-c", &script];
+        let failed_run = run(build_cli_command(&dir, &args).current_dir(folder));
+        assert_ne!(failed_run.code, 0);
+        let output = failed_run.stdout + &failed_run.stderr;
+        assert!(output.contains("make it readable"), "{output}");
+
+        let downloads = folder.join(format!("{name}-download"));
+        fs::create_dir(&downloads).expect("created");
+        run(build_cli_command(&dir, &["download", name]).current_dir(&downloads)).expect_code(0);
+        let files = list_files_under(&downloads);
+        assert!(files.iter().any(|it| it.ends_with("model-of-failed-run/weights")), "{files:?}");
+    }
 }
 
 #[test]

@@ -24,6 +24,7 @@ pub(crate) mod finished;
 mod layout;
 mod lease;
 mod listing;
+mod model;
 pub(crate) mod notes;
 pub(crate) mod pending;
 mod unclaimed;
@@ -166,6 +167,8 @@ pub(crate) struct RunFolderLease {
     pub(crate) is_app: bool,
     /// Whether `cluster exec` has already bundled the model's serving requirements.
     pub(crate) is_bundled_by_exec: bool,
+    /// Whether the model may name its own server. That of an image is served by the image.
+    pub(crate) chooses_model_server: bool,
     /// Whether the process is a rerun whose changes to its working folder are saved as output.
     pub(crate) saves_rerun_changes: bool,
     /// Set when the task is stopped or killed.

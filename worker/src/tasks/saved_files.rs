@@ -175,7 +175,7 @@ impl SavedFiles {
         for part in layout.parts.iter().filter(|part| part.is_folder()) {
             let tree =
                 if part.name.is_empty() { visible.clone() } else { visible.subtree(&part.name) };
-            tree.restore(store, &layout.root.join(&part.path), false).await?;
+            tree.restore_with_original_names(store, &layout.root.join(&part.path), false).await?;
         }
 
         Ok(Self {

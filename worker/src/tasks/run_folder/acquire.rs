@@ -109,6 +109,7 @@ impl RunFolders {
             is_joining,
             is_app: false,
             is_bundled_by_exec: false,
+            chooses_model_server: false,
             saves_rerun_changes: false,
             stop_requested: Arc::default(),
             _view_task,

@@ -14,7 +14,7 @@ use crate::exec::container::force_remove_dir;
 
 /// The folder that a host's processes save together.
 const SAVED_DIR: &str = "saved";
-const MODEL_DIR: &str = "model";
+pub(super) const MODEL_DIR: &str = "model";
 /// The output of an instance.
 const OUTPUT_DATA: &str = "output/data";
 

@@ -13,22 +13,19 @@ use std::time::{Duration, Instant};
 use api::protocol::events::ModelArtifact;
 use api::spec::command::SourceId;
 use api::{Generation, Name, TaskId, lock};
-use sha2::{Digest, Sha256};
-use store::{FileLocator, FileTree, StoreError, TreeEntry, keys, restore_source};
+use store::{SAVED_OUTPUT, StoreError, keys, restore_source};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
 use super::backlog::is_store_error;
-use super::layout::{FolderLayout, LayoutOwner, LayoutPart};
-use super::listing::FolderListing;
+use super::layout::{LayoutOwner, LayoutPart, MODEL_DIR};
 use super::{
-    ENVIRONMENT_DIR, ExitOutcome, HostRun, LogNotes, ProcessExit, ProcessView, RunFolderLease,
-    RunFolders, STORED_DATA_DIR, instance_name, run_blocking, unsaved,
+    ExitOutcome, HostRun, LogNotes, ProcessExit, ProcessView, RunFolderLease, RunFolders,
+    STORED_DATA_DIR, instance_name, run_blocking, unsaved,
 };
 use crate::exec::container::force_remove_dir;
-use crate::exec::{OPT_ML, OptMlSpec, RerunFolders, StoredData, bundle_requirements};
-use crate::model_server::load_model_server;
+use crate::exec::{OPT_ML, OptMlSpec, RerunFolders, StoredData};
 use crate::tasks::saved_files::{ProcessExits, SavedFiles};
 
 /// How often to check for new files to save.
@@ -37,6 +34,8 @@ const SAVE_INTERVAL: Duration = Duration::from_secs(2);
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 /// How long the final save of a stopped or failed program waits for a streamed channel.
 const STREAM_GRACE_PERIOD: Duration = Duration::from_secs(10);
+/// The folder in the output that gets a model which cannot become a version.
+const FAILED_RUN_MODEL_DIR: &str = "model-of-failed-run";
 
 impl RunFolders {
     /// Returns the generation in which a command's processes last started together, under which
@@ -237,7 +236,9 @@ impl RunFolderLease {
             notes.add(format!("the program will run again: {reason}"));
         }
         if let Some(model) = files.finished_model().filter(|_| !self.is_joining) {
-            while let Err(error) = model.restore(store, &layout.model(), true).await {
+            while let Err(error) =
+                model.restore_with_original_names(store, &layout.model(), true).await
+            {
                 self.wait_to_retry_restore(error).await?;
             }
             self.run.backlog.was_finished.store(true, Ordering::Relaxed);
@@ -538,20 +539,22 @@ impl RunFolderLease {
         }
 
         let mut artifact = None;
-        if let Some((model, generation)) = self.run.layout.model_layout().zip(model_generation) {
+        if let Some(generation) = model_generation {
             artifact = loop {
-                match self.save_model(&model, generation, view.clone(), requirements).await {
+                match self.save_results(generation, view.clone(), requirements).await {
                     Ok(artifact) => break artifact,
-                    Err(error) => self.wait_to_retry_final_save(error, started_at).await?,
+                    Err(error) if is_store_error(&error) => {
+                        self.wait_to_retry_final_save(error, started_at).await?;
+                    }
+                    Err(error) => {
+                        let saving = self.save_model_as_output(files, view.clone(), exits);
+                        if let Err(error) = Box::pin(saving).await {
+                            self.run.notes.add(format!("the model is not saved: {error}"));
+                        }
+                        return Err(error);
+                    }
                 }
             };
-        }
-
-        // The output is checked last, so that a gap in it does not keep the model out of the store.
-        if model_generation.is_some() {
-            let listing =
-                FolderListing::scan(&self.run.layout, view.clone(), &self.run.notes).await?;
-            listing.check_complete()?;
         }
 
         // If a stop arrived while waiting for the store, the leader will not count this exit as a
@@ -568,110 +571,31 @@ impl RunFolderLease {
         Ok(artifact)
     }
 
-    /// Saves this host's part of the model, bundled with its serving `requirements`. Returns `None`
-    /// if there is nothing to add.
-    async fn save_model(
+    /// Saves every readable file of the model with the output. A run with incomplete results fails
+    /// and registers no model, but its training must not be lost.
+    async fn save_model_as_output(
         &self,
-        layout: &FolderLayout,
-        generation: Generation,
+        files: &mut SavedFiles,
         view: Option<Arc<ProcessView>>,
-        requirements: Option<&Path>,
-    ) -> Result<Option<ModelArtifact>, StoreError> {
-        let task = &self.task;
-        let store = &self.store;
-        let notes = &self.run.notes;
-        let mut listing = FolderListing::scan(layout, view.clone(), notes).await?;
-        listing.check_complete()?;
-
-        let is_empty = listing.tree.total_bytes() == 0;
-        if is_empty && listing.tree.entries.values().any(|entry| *entry != TreeEntry::Folder) {
-            notes.add("empty files and broken links do not count as a model, and CLUSTER_MODEL_DIR has nothing else".into());
-        }
-        if listing.tree.files().next().is_none() {
-            return Ok(None);
+        exits: &ProcessExits,
+    ) -> Result<(), StoreError> {
+        let mut layout = self.run.layout.clone();
+        if !layout.has_model() {
+            return Ok(());
         }
 
-        if let Some(requirements) = requirements.map(Path::to_owned) {
-            // Bundle the requirements outside the model folder, which may be a symlink.
-            let environment_dir = self.folders.changes_dir(task).join(ENVIRONMENT_DIR);
-            if !self.is_bundled_by_exec {
-                let folder = environment_dir.clone();
-                let cache = self.folders.cache("environments");
-                let bundling =
-                    run_blocking(move || bundle_requirements(&requirements, &folder, &cache));
-                bundling
-                    .await
-                    .map_err(|error| StoreError::from_local_io(&environment_dir, &error))?;
-            }
-            let mut layout = layout.clone();
-            layout.parts.push(LayoutPart::new(ENVIRONMENT_DIR, environment_dir));
-            listing = FolderListing::scan(&layout, view, notes).await?;
-            listing.check_complete()?;
+        let part = LayoutPart::new(format!("{SAVED_OUTPUT}/{FAILED_RUN_MODEL_DIR}"), MODEL_DIR);
+        layout.parts.push(part);
+        files.set_layout(layout);
+        let started_at = Instant::now();
+        while let Err(error) = self.run.save(files, view.clone(), Some(exits)).await {
+            self.wait_to_retry_final_save(error, started_at).await?;
         }
-
-        let FolderListing { mut tree, locations, .. } = listing;
-        let key = keys::model(&task.workload, generation);
-        tree.compute_keys(&locations, &key).await?;
-        let changed_files = tree.upload(store, &locations, |_| false, &mut |_| ()).await?;
-        if let Some(path) = changed_files.first() {
-            let problem = "a process is still writing to it".to_owned();
-            return Err(StoreError::Host {
-                path: locations.locate(path).display().to_string(),
-                problem,
-            });
-        }
-
-        let mut writer = self.writer_name();
-        if generation != self.run.generation {
-            // Another host may still have the files of an earlier rank 0. In a conflict, the tree
-            // whose name sorts last wins. Prefix the name with the modification time, so that the
-            // newest files win.
-            let model_files =
-                tree.files().filter(|(path, _)| !Path::new(path).starts_with(ENVIRONMENT_DIR));
-            let newest_ms =
-                model_files.map(|(_, file)| file.modified_ns / 1_000_000).max().unwrap_or(0);
-            let name = format!("{newest_ms:014}-{:.40}", writer.as_str());
-            writer = name.trim_end_matches('-').parse().unwrap_or(writer);
-        }
-
-        tree.write(store, &keys::model_files(&key, &writer)).await?;
-        let tree_key = |writer: &Name| keys::model_files(&key, writer);
-        notes.add_conflicts(store, &key, &tree_key, &writer, &FileTree::default(), &tree).await;
-
-        // `cluster run --local` reports this folder as the model, so its symlinks must not point to
-        // files that vanish with the process.
-        if store.folder().is_some()
-            && !layout.model().is_symlink()
-            && let Err(error) = tree.restore(store, &layout.model(), true).await
-        {
-            warn!(%task, %error, "cannot complete this host's copy of a model");
-        }
-
-        // The empty files were still saved, since they may belong to a model that another host
-        // saves.
-        if is_empty {
-            return Ok(None);
-        }
-
-        let mut hasher = Sha256::new();
-        for (path, file) in tree.files() {
-            hasher.update(format!("{} {path}\n", file.hash()));
-        }
-        let sha256 = api::hex(hasher.finalize());
-        let mut serving_problem = None;
-        let report_problem = |text: String| {
-            notes.add(text.clone());
-            serving_problem = Some(text);
-        };
-        let program = load_model_server(store, &tree, &task.workload, report_problem).await?;
-        Ok(Some(ModelArtifact {
-            program,
-            key,
-            sha256,
-            bytes: tree.total_bytes(),
-            failed_check: tree.read_failed_check(store).await?.or(serving_problem),
-            ..ModelArtifact::default()
-        }))
+        self.run.notes.add(format!(
+            "the model's readable files are saved with the output, in `{FAILED_RUN_MODEL_DIR}`: \
+             `cluster download` gets them"
+        ));
+        Ok(())
     }
 }
 

@@ -3,7 +3,7 @@
 //!
 //! A symlink within the same folder stays a symlink, with a relative target. A symlink that points
 //! outside is stored as its contents if the [`LayoutPart`] says so or it is in the output folder,
-//! and is otherwise stored unchanged. Bytes of a name that are not UTF-8 are stored as `%XX`.
+//! and is otherwise stored unchanged. A name that is not UTF-8 is escaped.
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -15,7 +15,10 @@ use std::sync::Arc;
 
 use nix::fcntl::{AT_FDCWD, AtFlags};
 use nix::unistd::{AccessFlags, faccessat};
-use store::{FileLocator, FileTree, SAVED_OUTPUT, StoreError, StoredFile, TreeEntry};
+use store::{
+    FileLocator, FileTree, SAVED_CHECKPOINTS, SAVED_OUTPUT, StoreError, StoredFile, TreeEntry,
+    escape_name,
+};
 
 use super::layout::{FolderLayout, LayoutPart};
 use super::notes::LogNotes;
@@ -240,10 +243,15 @@ impl PartWalker<'_> {
         self.notes.add(format!("`{}` is not saved: {reason}", process_path.display()));
     }
 
-    /// Remembers an omission, if the entry `name` belongs to the model or the output.
+    /// Returns whether the entry `name` belongs to the model or the output.
+    fn is_result(&self, name: &str) -> bool {
+        (self.part.follows_links && self.part.name != SAVED_CHECKPOINTS)
+            || Path::new(name).starts_with(SAVED_OUTPUT)
+    }
+
+    /// Remembers the first omission from the results.
     fn record_missing(&mut self, name: &str, process_path: &Path, problem: String) {
-        let is_result = self.part.follows_links || Path::new(name).starts_with(SAVED_OUTPUT);
-        if is_result && self.listing.missing_result.is_none() {
+        if self.is_result(name) && self.listing.missing_result.is_none() {
             self.listing.missing_result = Some((process_path.to_owned(), problem));
         }
     }
@@ -283,11 +291,9 @@ impl PartWalker<'_> {
             let name = entry?.file_name();
             let process_path = folder.process_path.join(&name);
             let worker_path = folder.worker_path.join(&name);
-            let mut saved_name = escape_name(&name);
-            if name.to_str().is_none() {
-                while folder.worker_path.join(&saved_name).symlink_metadata().is_ok() {
-                    saved_name.push('_');
-                }
+            let saved_name = escape_name(&name);
+            // Only a restart gives a file its own name back.
+            if name.to_str().is_none() && self.is_result(&folder.name) {
                 let path = process_path.display();
                 self.notes
                     .add(format!("`{path}` is saved as `{saved_name}`: its name is not UTF-8"));
@@ -416,16 +422,6 @@ fn check_readable(path: &Path, metadata: &Metadata) -> io::Result<()> {
     }
 }
 
-/// Replaces the bytes that are not UTF-8 with `%XX`, because a tree's paths are text.
-fn escape_name(name: &OsStr) -> String {
-    let mut escaped = String::new();
-    for chunk in name.as_encoded_bytes().utf8_chunks() {
-        escaped.push_str(chunk.valid());
-        escaped.extend(chunk.invalid().iter().map(|byte| format!("%{byte:02X}")));
-    }
-    escaped
-}
-
 fn join_name(folder: &str, name: &str) -> String {
     if folder.is_empty() { name.to_owned() } else { format!("{folder}/{name}") }
 }
@@ -511,8 +507,11 @@ mod tests {
             ("cd ..; rmdir model; ln -s /etc model", "alias=image name=image", "a copy"),
             ("cd ..; rmdir model; echo 1 > model", "model=1", "is a file, not a folder"),
             ("mkfifo pipe", "", "`/opt/ml/model/pipe` is not saved: it is a socket, a named pipe"),
-            (r#"n=$(printf 'a\377'); echo 1 > $n; ln -s $n b"#, "a%FF=1 b>a%FF", "as `a%FF`"),
-            (r#"echo 1 > "$(printf 'a\377')"; echo 2 > a%FF"#, "a%FF=2 a%FF_=1", "not UTF-8"),
+            (
+                r#"n=$(printf 'a\377'); echo 1 > $n; ln -s $n b; echo 2 > a%FF"#,
+                "a%FF=2 a\u{fffd}%FF=1 b>a\u{fffd}%FF",
+                "not UTF-8",
+            ),
         ] {
             let (actual_tree, notes) = list_after_script(script);
             assert_eq!(actual_tree, tree, "{script}");

@@ -5,7 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use api::TaskId;
-use store::{FileTree, SAVED_CHECKPOINTS, Store, StoreError, TreeEntry};
+use store::{FileTree, SAVED_CHECKPOINTS, Store, StoreError, TreeEntry, unescape_name};
 
 use super::{FolderLayout, LogNotes};
 
@@ -27,10 +27,11 @@ pub(super) async fn set_aside(
 ) -> Result<(), StoreError> {
     let stored_tree = FileTree::load_saved(store, &task.workload).await?.subtree(SAVED_CHECKPOINTS);
     let folder = layout.checkpoints();
-    for (path, file) in FileTree::scan_folder(&folder)?.files() {
+    for (path, file) in FileTree::scan_with_original_names(&folder)?.files() {
         if !matches!(stored_tree.entries.get(path), Some(TreeEntry::File(stored_file)) if stored_file.has_same_size_and_mtime(file))
         {
-            let destination = recovery_dir(layout).join(path);
+            let path = unescape_name(path);
+            let destination = recovery_dir(layout).join(&path);
             fs::create_dir_all(destination.with_file_name(""))
                 .and_then(|()| fs::rename(folder.join(path), &destination))
                 .map_err(|error| StoreError::from_local_io(&destination, &error))?;

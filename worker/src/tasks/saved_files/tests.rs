@@ -225,3 +225,28 @@ async fn unreferenced_objects_are_deleted() {
     // Only the newest version and the one that the generation started from remain.
     assert_eq!(contents.expect("listed").len(), 2);
 }
+
+#[tokio::test]
+async fn names_that_are_not_utf8_are_restored() {
+    use std::os::unix::ffi::OsStrExt;
+
+    let name = std::ffi::OsStr::from_bytes(b"caf\xe9");
+    let cluster = TestCluster::new();
+    let mut first = cluster.restore(1).await;
+    fs::create_dir(first.path("").join(name)).expect("created");
+    fs::write(first.path("").join(name).join(name), "1").expect("written");
+    std::os::unix::fs::symlink(Path::new(name).join(name), first.path("last")).expect("linked");
+    first.write_file("caf%E9", "2");
+    first.save_after_exit(ProcessExits::default()).await;
+
+    let second = cluster.restore(2).await;
+    assert!(second.path("").join(name).join(name).is_file());
+    assert_eq!(second.read_file("last"), Some("1".into()));
+    assert_eq!(second.read_file("caf%E9"), Some("2".into()));
+
+    // A file that the store lacks is removed, as for any other name.
+    let unsaved_file = second.path("").join(std::ffi::OsStr::from_bytes(b"\xff"));
+    fs::write(&unsaved_file, "3").expect("written");
+    assert_eq!(cluster.restore(2).await.read_file("last"), Some("1".into()));
+    assert!(!unsaved_file.exists());
+}

@@ -65,6 +65,7 @@ impl Task {
         );
         folders.is_bundled_by_exec =
             serving.as_ref().is_some_and(|serving| serving.is_bundled_by_exec);
+        folders.chooses_model_server = serving.is_some();
         folders.is_app = self.program.app.as_ref().is_some_and(|app| !app.is_engine_ui);
         folders.saves_rerun_changes = self.program.saves_rerun_changes;
         folders.stop_requested = live_state.stop_requested.clone();

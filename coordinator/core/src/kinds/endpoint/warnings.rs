@@ -14,8 +14,8 @@ use crate::kinds::view::ReconcileView;
 /// SageMaker's API, whose requests have no field for that.
 pub const ALLOW_FAILED_CHECK_TAG: &str = "allow-failed-check";
 
-/// Refuses a deployment that adds a model that failed its check. A model that the endpoint already
-/// has may stay.
+/// Refuses a deployment that adds a model that failed its check, or cannot be served. A model that
+/// the endpoint already has may stay.
 pub(super) fn refuse_failed_models(
     record: &EndpointRecord,
     view: &ReconcileView<'_>,
@@ -30,9 +30,15 @@ pub(super) fn refuse_failed_models(
             continue;
         }
         let version = model::find(view.records(), &variant.model.to_string())?;
-        if let Some(problem) =
-            model::to_flat_record(&version).fact.failed_check_warning(&version.id)
-        {
+        let artifact = model::to_flat_record(&version).fact;
+        if let Some(problem) = &artifact.serving_problem {
+            return Err(Rejection::Invalid(format!(
+                "model `{}` cannot be served: {problem}; correct that and run its program again, \
+                 or add --allow-failed-check to deploy it as it is",
+                version.id
+            )));
+        }
+        if let Some(problem) = artifact.failed_check_warning(&version.id) {
             return Err(Rejection::Invalid(format!(
                 "{problem}; deploy a version that passed, or add --allow-failed-check (in a \
                  pipeline step, `allow-failed-check = true`; in SageMaker's API, the endpoint's \

@@ -442,6 +442,7 @@ impl ScriptRunner {
             }
             "finished" => RankReport::Finished(ModelArtifact {
                 failed_check: None,
+                serving_problem: None,
                 sharded: false,
                 key: format!("models/{}/{}", task.workload, task.generation),
                 sha256: "ab".into(),
