@@ -27,6 +27,13 @@ MAX_CACHED_TEMPLATES = 256
 MAX_FAST_PATH_BYTES = 1 << 14
 # Ends the reader's note on a header that could as well be a record.
 GUESSED_HEADER_NOTE = "is treated as the header, although all cells are strings"
+# Options for all files that this process reads. See `keep_doubtful_data`.
+_FILE_OPTIONS: dict[str, Any] = {}
+
+
+def keep_doubtful_data(is_kept: bool) -> None:
+    """Sets whether this process reads the files that earlier releases read, and that are now refused."""
+    _FILE_OPTIONS["keeps_doubtful_data"] = is_kept or None
 
 
 class Table:
@@ -176,7 +183,7 @@ def read(
         "output": output and os.path.abspath(output),
         "direct": direct,
     }
-    return Table(_READER.ask(request, _without_none(options), b""))
+    return Table(_READER.ask(request, _without_none(_FILE_OPTIONS | options), b""))
 
 
 def is_parsed_whole(path: Path) -> bool:
@@ -204,7 +211,7 @@ def plan_tasks(
         "direct": direct,
         "split": {"partitions": partitions, "results": results},
     }
-    return dict(_READER.ask(request, _without_none(options), b""))
+    return dict(_READER.ask(request, _without_none(_FILE_OPTIONS | options), b""))
 
 
 def run_task(
@@ -217,7 +224,7 @@ def run_task(
         "output": output and os.path.abspath(output),
         "task": task,
     }
-    return dict(_READER.ask(request, _without_none(options), b""))
+    return dict(_READER.ask(request, _without_none(_FILE_OPTIONS | options), b""))
 
 
 def row_start(
@@ -232,7 +239,7 @@ def row_start(
         "root": os.path.abspath(root or path),
         "row_starts": [offset],
     }
-    response = _READER.ask(request, _without_none(options), b"")
+    response = _READER.ask(request, _without_none(_FILE_OPTIONS | options), b"")
     return (response["data_start"], response["row_starts"][0]) if response["row_starts"] else None
 
 

@@ -66,6 +66,8 @@ pub struct AutoMlRequest {
     pub test_uri: Option<String>,
     /// The encoding of the raw table and the test table. Overrides that of the flow's source.
     pub encoding: Option<String>,
+    /// The sheet of the raw table and the test table. Overrides that of the flow's source.
+    pub sheet: Option<String>,
     /// The column to predict. Defaults to the flow's target.
     pub target: Option<String>,
     /// The steps that prepare the table. If unset, the job drafts a flow.
@@ -147,9 +149,12 @@ impl AutoMlRequest {
             .into(),
             ..CommandSpec::from_module(name, MODULE, [""; 0])
         };
-        if let Some(encoding) = &self.encoding {
-            // The job reads only the parameter, and detects the format itself.
-            let content_type = format!("text/csv; charset={encoding}");
+        let charset = self.encoding.iter().map(|name| format!("; charset={name}"));
+        let sheet = self.sheet.iter().map(|name| format!("; sheet={name}"));
+        let parameters: String = charset.chain(sheet).collect();
+        if !parameters.is_empty() {
+            // The job reads only the parameters, and detects the format itself.
+            let content_type = format!("text/csv{parameters}");
             let content_types =
                 BTreeMap::from([(TRAIN_CHANNEL, &content_type), (TEST_CHANNEL, &content_type)]);
             let content_types = json!(content_types).to_string();

@@ -306,8 +306,8 @@ pub enum LibraryJobError {
     },
     /// A resumed job would change more than an encoding or a header setting.
     #[error(
-        "--set {text}: only the `header` and `charset` in channels.NAME.content_type can change \
-         when this job is resumed; submit a new job instead"
+        "--set {text}: only the `sheet`, `header` and `charset` in channels.NAME.content_type can \
+         change when this job is resumed; submit a new job instead"
     )]
     UnsupportedChange {
         /// The override.

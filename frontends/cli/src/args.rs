@@ -468,6 +468,9 @@ pub struct DataCheckArgs {
     /// Read the data as rows of features, even if it could be images or text.
     #[arg(long)]
     pub rows: bool,
+    /// The sheet to read, if a workbook has several.
+    #[arg(long, value_name = "NAME")]
+    pub sheet: Option<String>,
     /// The encoding of text without a byte order mark, such as cp1252 [default: UTF-8]. A job file
     /// names it in a channel's content type instead.
     #[arg(long, value_name = "NAME")]

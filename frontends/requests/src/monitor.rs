@@ -44,6 +44,9 @@ pub struct CreateMonitorArgs {
     /// The encoding of the baseline, such as cp1252 [default: UTF-8].
     #[arg(long, value_name = "NAME")]
     pub encoding: Option<String>,
+    /// The sheet to read, if the baseline is a workbook with several.
+    #[arg(long, value_name = "NAME")]
+    pub sheet: Option<String>,
     /// Whether the baseline has a header row. Needed if all its cells are strings, and none is the
     /// name of a known column.
     #[arg(long, value_parser = ["yes", "no"])]
@@ -149,7 +152,11 @@ pub fn build_request(
         &args.columns,
         problem.map(|it| it.1),
     )?;
-    for (name, value) in [("dataset_encoding", &args.encoding), ("dataset_header", &args.header)] {
+    for (name, value) in [
+        ("dataset_encoding", &args.encoding),
+        ("dataset_sheet", &args.sheet),
+        ("dataset_header", &args.header),
+    ] {
         baseline.command.environment.extend(value.clone().map(|value| (name.to_owned(), value)));
     }
     let ranks = args.ranks.unwrap_or(NonZeroU32::MIN);

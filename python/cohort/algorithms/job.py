@@ -17,6 +17,7 @@ from importlib import resources
 from pathlib import Path
 from typing import Any
 
+from .. import table
 from . import ALGORITHM_FILE, dataset_files
 
 if sys.version_info >= (3, 11):
@@ -43,10 +44,15 @@ class Channel:
     selects_files: bool = False
 
     @property
-    def encoding(self) -> str | None:
-        """The encoding that the content type declares."""
-        charset = re.search(r'(?i)charset\s*=\s*"?([^\s";]+)', self.content_type)
-        return charset[1] if charset else None
+    def read_options(self) -> dict[str, str]:
+        """The encoding and the workbook's sheet that the content type declares."""
+        options = {"encoding": self.parameter("charset"), "sheet": self.parameter("sheet")}
+        return {key: value for key, value in options.items() if value}
+
+    def parameter(self, name: str) -> str:
+        """Returns a parameter of the content type, or an empty string."""
+        match = re.search(rf"(?i);\s*{name}\s*=([^;]*)", self.content_type)
+        return match[1].strip().strip('"') if match else ""
 
     def files(self) -> list[Path]:
         """Returns the data files in sorted order."""
@@ -198,6 +204,8 @@ class Job:
         # A job that an earlier release started must resume on all files.
         self.selects_files = getenv("COHORT_DATA_FILES") == "dataset"
         self.channels = self.find_channels()
+        is_opted_out = any(it.parameter("doubtful") == "keep" for it in self.channels.values())
+        table.keep_doubtful_data(is_opted_out or not self.selects_files)
         self.check_test_channel()
         self.has_signal = False
 

@@ -248,7 +248,7 @@ class TableReader:
         )
         self.uses_names = True
         channels = getattr(job, "channels", {})
-        self.encodings = {name: it.encoding for name, it in channels.items() if it.encoding}
+        self.read_options = {name: it.read_options for name, it in channels.items()}
         self.has_header = {
             name: match[1].lower() == "present"
             for name, it in channels.items()
@@ -279,8 +279,7 @@ class TableReader:
             self.log(
                 f"channel {channel}: the names of folders are not used as columns unless `label` is set"
             )
-        if channel in self.encodings:
-            options["encoding"] = self.encodings[channel]
+        options |= self.read_options.get(channel, {})
         if channel in self.has_header:
             options["header"] = self.has_header[channel]
 

@@ -149,6 +149,8 @@ def read(job: Job, source: Path, data_format: DatasetFormat, **options: Any) -> 
     options = {"is_lenient": True, "ragged": "skip", **header_option, **options}
     if encoding := job.get("dataset_encoding"):
         options["encoding"] = encoding
+    if sheet := job.get("dataset_sheet"):
+        options["sheet"] = sheet
     clean_file = db.new_file("csv")
     if is_plain_parquet(files, source, options.get("like")):
         # Parquet files are machine-written, so do not merge category spellings.

@@ -9,6 +9,7 @@ import io
 import json
 import mimetypes
 import random
+import re
 import tempfile
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
@@ -118,10 +119,16 @@ def read_table(path: Path, options: ReadOptions) -> Iterator[LazyRequest]:
     csv.field_size_limit(1 << 30)
     label = options.label
     expected_names = [label] if label and not label.lstrip("-").isdigit() else []
+    sheet = re.search(r"(?i);\s*sheet\s*=([^;]+)", options.content_type or "")
     with tempfile.TemporaryDirectory() as folder:
         normalized_csv = Path(folder, "rows.csv")
         parsed_table = table.read(
-            [path], normalized_csv, header=options.header, names=expected_names, rest="text"
+            [path],
+            normalized_csv,
+            header=options.header,
+            names=expected_names,
+            rest="text",
+            sheet=sheet[1].strip().strip('"') if sheet else None,
         )
         for note in parsed_table.notes:
             print(note)

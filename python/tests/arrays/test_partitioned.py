@@ -73,6 +73,7 @@ INDIVISIBLE = {
     "labeled totals with one sum": named_csv() + "1,1869,Total sales" + ",3" * 12 + "\n",
     "totals before the last partition": csv(lambda _: "a,b", header="label,size,name,note\n")
     + f"300,1869,Total,{'x' * 900}\n1,6.23,Mean,b\n",
+    "means": csv(lambda _: "a") + "1,6.23,Mean\n",
     "stray quote": csv(lambda row: '"5 inch' if row == 250 else "a").replace(",", "\t"),
     "footer": csv() + "Source: a survey\n",
     "header only in the first part": [csv(), csv(header="")],

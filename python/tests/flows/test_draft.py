@@ -51,7 +51,8 @@ def run(tmp_path):
         for name, text in {"source": source, "test": test}.items():
             if text:
                 paths[name] = folder / f"{name}.csv"
-                paths[name].write_text(text, settings.get("encodings", {}).get(name))
+                options = settings.get("read_options", {}).get(name, {})
+                paths[name].write_text(text, options.get("encoding"))
 
         run.model = folder / "model"
         run.model.mkdir()
@@ -78,7 +79,8 @@ def test_only_a_resumed_job_reads_a_delta_table_as_plain_files(tmp_path):
 
 def test_declared_encodings_apply_to_both_tables(run):
     text = "x,y\n" + "".join(f"{it % 7},{'£€'[it % 2]}5\n" for it in range(60))
-    data = run(text, text, encodings={"source": "cp1252", "test": "cp1252"})
+    options = {"encoding": "cp1252"}
+    data = run(text, text, read_options={"source": options, "test": options})
     assert data.classes == ["£5", "€5"] and set(data.test.labels) == {0, 1}
     assert tomllib.loads(data.file)["source"]["encoding"] == "cp1252"
 

@@ -89,6 +89,9 @@ pub struct ReadOptions {
     /// Replace rare spellings of a category with the common one.
     #[serde(rename = "merges")]
     pub merges_spellings: bool,
+    /// Read the first of several sheets, formulas that were never computed, and a last row of means
+    /// or of wrong totals, as earlier releases did.
+    pub keeps_doubtful_data: bool,
     /// Use the rules of data flows in format version 4: amounts and spreadsheet errors are text,
     /// Parquet strings are never dates, and folder names are not columns.
     #[serde(rename = "is_earlier")]
@@ -96,7 +99,7 @@ pub struct ReadOptions {
 }
 
 impl ReadOptions {
-    /// Takes the format, `charset`, `header` and `exact` from a content type.
+    /// Takes the format, `charset`, `sheet`, `header`, `doubtful` and `exact` from a content type.
     pub fn apply_content_type(&mut self, content_type: &str) {
         let mut parts = content_type.split(';');
         let media_type = parts.next().unwrap_or_default().to_ascii_lowercase();
@@ -106,10 +109,16 @@ impl ReadOptions {
             match (&*key.trim().to_ascii_lowercase(), value.trim().trim_matches('"')) {
                 ("charset", name) => self.encoding = Some(name.into()),
                 ("header", word @ ("present" | "absent")) => self.header = Some(word == "present"),
+                ("sheet", name) => self.sheet = Some(name.into()),
+                ("doubtful", "keep") => self.keeps_doubtful_data = true,
                 ("exact", "1") => self.is_exact = true,
                 _ => {}
             }
         }
+    }
+
+    pub(crate) fn may_keep_doubtful_data(&self) -> bool {
+        self.keeps_doubtful_data || self.uses_legacy_rules
     }
 
     /// Adds the missing markers and the date format with which the model was trained.

@@ -261,7 +261,7 @@ impl TablePart {
                 bytes.take(xlsx::MAX_BYTES).read_to_end(&mut zip).map_err(read_error)?;
                 self.format = TableFormat::Workbook;
                 let sheet = self.options.sheet.as_deref();
-                xlsx::convert_to_csv(&zip, sheet, self.options.uses_legacy_rules, notes)?
+                xlsx::convert_to_csv(&zip, sheet, self.options.may_keep_doubtful_data(), notes)?
             }
             [0xd0, 0xcf, 0x11, 0xe0, ..] => {
                 return Err(

@@ -164,22 +164,48 @@ fn is_labeled_and_outsized(row: &TailRow, above: &[TailRow]) -> bool {
     has_label(row) && !above.iter().any(has_label) && has_outsized_numbers(row, above)
 }
 
-/// Returns whether all of a row's numbers are the means of their columns. The number of rows is
-/// derived from its line, with and without a header.
-fn has_column_means(row: &TailRow, sums: &[[f64; 2]]) -> bool {
-    (row.0.saturating_sub(2).max(2)..row.0).any(|count| {
-        let means = sums.iter().map(|pair| pair.map(|sum| sum / count as f64));
-        let checks = compare_with_sums(row, means.collect());
-        !checks.is_empty() && !checks.contains(&false)
-    })
+/// Returns whether a last row of means or of wrong totals is skipped or refused. In a request it
+/// only gets a prediction of its own, which changes no other.
+fn checks_summary_rows(part: &TablePart) -> bool {
+    !part.options.is_request && !part.options.may_keep_doubtful_data()
 }
 
-/// Returns the row of a saved file that [`find_data_end`] compares with the column sums, if any,
-/// and whether it is no record even if the sums differ.
-pub(crate) fn find_totals_candidate<'a>(
+/// Returns the row after `rows[index]` that is labeled like means, if no earlier row is.
+fn find_mean_label(rows: &[TailRow], index: usize) -> Option<&TailRow> {
+    let is_category = rows[..index].iter().any(has_mean_label);
+    rows[index + 1..].iter().find(|it| has_mean_label(it) && !is_category)
+}
+
+/// Returns how many numbers a row has if they are all the means of `count` rows, and otherwise 0.
+fn count_means(row: &TailRow, sums: &[[f64; 2]], count: f64) -> usize {
+    let means = sums.iter().map(|pair| pair.map(|sum| sum / count));
+    let checks = compare_with_sums(row, means.collect());
+    if checks.contains(&false) { 0 } else { checks.len() }
+}
+
+/// Returns whether a row may have the means of an unknown number of rows with these sums.
+pub(crate) fn may_have_means(row: &TailRow, sums: &[[f64; 2]]) -> bool {
+    let implied_counts = row.1.iter().zip(sums).flat_map(|(cell, sums)| {
+        [0, 1].map(|index| parse_number(cell, ['.', ','][index]).map(|mean| sums[index] / mean))
+    });
+    implied_counts.flatten().take(2).any(|count| count > 1.0 && count_means(row, sums, count) > 0)
+}
+
+/// A row at the end of a file that may be no record.
+pub(crate) enum SummaryCandidate<'a> {
+    /// The row looks like totals.
+    Totals(&'a TailRow),
+    /// The row is labeled like means.
+    Means(&'a TailRow),
+    /// The row is no record, whatever the sums are.
+    NoRecord,
+}
+
+/// Returns the row of a saved file that [`find_data_end`] compares with the column sums, if any.
+pub(crate) fn find_summary_candidate<'a>(
     part: &TablePart,
     mut rows: &'a [TailRow],
-) -> Option<(&'a TailRow, bool)> {
+) -> Option<SummaryCandidate<'a>> {
     while let [above @ .., last] = rows
         && is_footer(part, last, above)
     {
@@ -188,7 +214,14 @@ pub(crate) fn find_totals_candidate<'a>(
 
     let index = last_row_before_summaries(rows)?;
     let (row, above) = (&rows[index], &rows[..index]);
-    looks_like_totals(row, above).then(|| (row, is_labeled_and_outsized(row, above)))
+    if !looks_like_totals(row, above) {
+        let mean = find_mean_label(rows, index).filter(|_| checks_summary_rows(part));
+        mean.map(SummaryCandidate::Means)
+    } else if checks_summary_rows(part) && is_labeled_and_outsized(row, above) {
+        Some(SummaryCandidate::NoRecord)
+    } else {
+        Some(SummaryCandidate::Totals(row))
+    }
 }
 
 /// Returns the first line after the data, if a footer follows. `rows` are the last non-empty rows,
@@ -227,7 +260,6 @@ pub(crate) fn find_data_end(
         rows = above;
     }
 
-    let may_refuse = !must_keep_every_row(part) && !part.options.uses_legacy_rules;
     let sums_before = |line: u64| match shared_scan {
         Some(shared_scan) => shared_scan.column_sums(part, line),
         None => column_sums(part, line),
@@ -238,16 +270,30 @@ pub(crate) fn find_data_end(
     let row = &rows[index];
     let above = &rows[..index];
     if !looks_like_totals(row, above) {
-        let mean = rows[index + 1..]
-            .iter()
-            .find(|it| has_mean_label(it) && !above.iter().any(has_mean_label));
-        if let Some(mean) = mean.filter(|_| may_refuse)
-            && has_column_means(mean, &sums_before(mean.0)?)
-        {
-            return Err(format!(
-                "has the means of the other rows in line {}, expected a record: remove that line",
-                mean.0
-            ));
+        let mean = find_mean_label(rows, index);
+        if let Some(mean) = mean.filter(|_| checks_summary_rows(part)) {
+            // Rows such as `Count` can precede the means.
+            let first_line = rows[index + 1].0;
+            let sums = sums_before(first_line)?;
+            // The lines can include empty ones.
+            let lines = first_line.saturating_sub(part.data_start.0);
+            let counts = lines.saturating_sub(2).max(2)..=lines;
+            match counts.map(|count| count_means(mean, &sums, count as f64)).max() {
+                None | Some(0) => {}
+                Some(2..) if first_line == mean.0 => {
+                    notes.push(format!(
+                        "line {first_line} is skipped: it has the means of the other rows"
+                    ));
+                    return Ok(Some(first_line));
+                }
+                // One number can be the mean by chance, and a row such as `Max` can be a record.
+                Some(_) => {
+                    return Err(format!(
+                        "may have the means of the other rows in line {}: remove the rows that are no records, or move that line up if it is one",
+                        mean.0
+                    ));
+                }
+            }
         }
         notes.extend(mean.map(|(line, _)| {
             format!(
@@ -281,7 +327,7 @@ pub(crate) fn find_data_end(
             row.0
         ));
         return Ok(Some(row.0));
-    } else if may_refuse && is_labeled_and_outsized(row, above) {
+    } else if checks_summary_rows(part) && is_labeled_and_outsized(row, above) {
         return Err(format!(
             "has totals in line {} that are not the sums of the other rows: remove that line, or move it up if it is a record",
             row.0

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use crate::part::TablePart;
 use crate::ranges::RowSyntax;
 use crate::source::{TableSource, read_error};
-use crate::tail::{self, TAIL_ROWS, TailRow};
+use crate::tail::{self, SummaryCandidate, TAIL_ROWS, TailRow};
 
 /// The end of a file is read in these sizes, until it has enough rows.
 const TAIL_SIZES: [u64; 3] = [64 << 10, 1 << 20, 16 << 20];
@@ -40,23 +40,25 @@ impl TablePart {
         result.unwrap_or(false) || unquoted.last_row_matches_sums(file).unwrap_or(true)
     }
 
-    /// Returns whether the last row is clearly no record, or looks like totals and has the sum of
-    /// at least one column.
+    /// Returns whether the last row is clearly no record, may have the means, or looks like totals
+    /// and has the sum of at least one column.
     fn last_row_matches_sums(&self, file: &TableSource) -> Result<bool, String> {
         let file_tail = self.read_tail(file)?;
-        let Some((row, is_no_record)) = tail::find_totals_candidate(self, &file_tail.last_rows)
-        else {
-            return Ok(false);
+        let (row, is_mean) = match tail::find_summary_candidate(self, &file_tail.last_rows) {
+            None => return Ok(false),
+            Some(SummaryCandidate::NoRecord) => return Ok(true),
+            Some(SummaryCandidate::Totals(row)) => (row, false),
+            Some(SummaryCandidate::Means(row)) => (row, true),
         };
-        if is_no_record {
-            return Ok(true);
-        }
 
         let body = self.with_data_rows(source_range(file, self.data_offset()..file_tail.offset));
         let mut sums = tail::column_sums(&body, u64::MAX)?;
         let tail_sums = tail::column_sums(&file_tail.part, row.0)?;
         for (sum, tail_sum) in sums.as_flattened_mut().iter_mut().zip(tail_sums.as_flattened()) {
             *sum += *tail_sum;
+        }
+        if is_mean {
+            return Ok(tail::may_have_means(row, &sums));
         }
         Ok(tail::compare_with_sums(row, sums).contains(&true))
     }

@@ -205,12 +205,12 @@ fn get_by_index<'a>(items: &'a [String], index: &str) -> Option<&'a str> {
     items.get(index.parse::<usize>().ok()?).map(String::as_str)
 }
 
-/// Converts the named sheet, or else the only visible one that has cells. The legacy rules take the
-/// first of several.
+/// Converts the named sheet, or else the only visible one that has cells. With
+/// `keeps_doubtful_data`, takes the first of several.
 pub(crate) fn convert_to_csv(
     zip: &[u8],
     sheet_name: Option<&str>,
-    uses_legacy_rules: bool,
+    keeps_doubtful_data: bool,
     notes: &mut Vec<String>,
 ) -> Result<CsvBuffer, String> {
     let not_a_workbook =
@@ -338,7 +338,7 @@ pub(crate) fn convert_to_csv(
             ));
         } else if let Some((row, _)) = uncomputed_formulas.first().filter(|_| !has_computed_formula)
         {
-            if needs_calculation && !uses_legacy_rules {
+            if needs_calculation && !keeps_doubtful_data {
                 return Err(format!(
                     "has formulas that were never computed, from row {row} on: recalculate it in a spreadsheet program, and save it"
                 ));
@@ -361,7 +361,7 @@ pub(crate) fn convert_to_csv(
             return Err(format!(
                 "has more than {MAX_CELLS} cells: remove stray cells far outside the table, or save it as CSV"
             ));
-        } else if sheets.len() > 1 && sheet_name.is_none() && uses_legacy_rules {
+        } else if sheets.len() > 1 && sheet_name.is_none() && keeps_doubtful_data {
             notes.push(format!("of the sheets {sheet_names}, only `{}` is read", excerpt(name)));
         } else if sheet_name.is_none() {
             for (_, later_id) in sheets.iter().skip_while(|it| it.1 != *id).skip(1) {
@@ -372,7 +372,7 @@ pub(crate) fn convert_to_csv(
                 })?;
                 if has_cells {
                     return Err(format!(
-                        "has the sheets {sheet_names}, expected one table: hide or delete the other sheets, or set `sheet` in a flow"
+                        "has the sheets {sheet_names}, expected one table: name one with `; sheet=NAME` in the content type, --sheet, or `sheet` in a flow"
                     ));
                 }
             }

@@ -105,7 +105,8 @@ impl<'a> Channel<'a> {
 
     /// Returns the channel's path, labelled with its name for error messages.
     pub fn source(&self) -> DataSource<'a> {
-        DataSource::channel(self.name, self.path).with_content_type(self.content_type)
+        let source = DataSource::channel(self.name, self.path).with_content_type(self.content_type);
+        DataSource { uses_earlier_rules: self.uses_earlier_rules, ..source }
     }
 
     /// Lists the channel's data files in name order, and records skipped files in `findings`. The

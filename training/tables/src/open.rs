@@ -282,6 +282,7 @@ fn read_channel(
     let source = channel.source();
     let content_type = channel.content_type.unwrap_or_default();
     formats::apply_content_type(content_type, plan).map_err(|message| source.malformed(message))?;
+    plan.reader_options.keeps_doubtful_data |= channel.uses_earlier_rules;
     let (files, findings) = list_table_files(channel)?;
     for path in &files {
         source.with_path(path).check_table()?;

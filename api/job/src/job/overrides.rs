@@ -40,7 +40,7 @@ impl JobSpec {
             let section = text.split(['.', '=']).next().unwrap_or_default();
             if !SECTIONS_CHANGEABLE_ON_RESUME.contains(&section) {
                 return Err(JobError::InvalidValue(format!(
-                    "--set {text}: only {} and the `header` and `charset` in \
+                    "--set {text}: only {} and the `sheet`, `header` and `charset` in \
                      channels.NAME.content_type can change when a job is resumed; submit a new job \
                      instead",
                     SECTIONS_CHANGEABLE_ON_RESUME.join(", ")
@@ -78,12 +78,14 @@ pub fn content_type_override(text: &str) -> Option<(&str, &str)> {
     Some((name, unquoted.unwrap_or(value)))
 }
 
-/// Returns whether a new content type differs from the old one only in its `charset` and `header`.
-/// If there was none, it may also name the format.
+/// Returns whether a new content type differs from the old one only in its `charset`, `header`,
+/// `sheet` and `doubtful`. If there was none, it may also name the format.
 pub fn changes_only_encoding(old: Option<&str>, new: &str) -> bool {
     let other_parts = |content_type: &str| -> Vec<String> {
         let parts = content_type.split(';').map(|part| part.trim().to_owned());
-        let may_change = |part: &str| part.starts_with("charset=") || part.starts_with("header=");
+        let may_change = |part: &str| {
+            ["charset=", "header=", "sheet=", "doubtful="].iter().any(|key| part.starts_with(*key))
+        };
         parts.filter(|part| !may_change(&part.to_lowercase())).collect()
     };
     let new_parts = other_parts(new);
@@ -143,6 +145,7 @@ mod tests {
         for (old, new, expected) in [
             (None, "text/csv; charset=cp1252", true),
             (None, "text/csv; header=present", true),
+            (Some("text/csv"), "text/csv; sheet=Orders", true),
             (Some("text/csv;label_size=0"), "text/csv; label_size=0; charset=cp1252", true),
             (Some("text/csv; charset=cp1250"), "text/csv; charset=cp1252", true),
             (Some("text/csv; label_size=0"), "text/csv; charset=cp1252", false),

@@ -103,6 +103,10 @@ pub async fn check(global: &GlobalArgs, args: &DataCheckArgs) -> Result<()> {
                 return Err(CliError::usage("--encoding does not apply to a job file")
                     .with_hint("add `charset=NAME` to the channel's content_type"));
             }
+            if args.sheet.is_some() {
+                return Err(CliError::usage("--sheet does not apply to a job file")
+                    .with_hint("add `sheet=NAME` to the channel's content_type"));
+            }
             let file = JobFileArgs { path: job.into(), overrides: Vec::new() };
             let mut spec = read_job(&global.for_local_run(), &file).await?;
             spec.allow_skipped |= args.allow_skipped;
@@ -139,7 +143,10 @@ pub async fn check(global: &GlobalArgs, args: &DataCheckArgs) -> Result<()> {
             }
 
             // Without a media type, the format is still detected.
-            let content_type = args.encoding.as_ref().map(|name| format!("; charset={name}"));
+            let charset = args.encoding.iter().map(|name| format!("; charset={name}"));
+            let sheet = args.sheet.iter().map(|name| format!("; sheet={name}"));
+            let parameters: String = charset.chain(sheet).collect();
+            let content_type = Some(parameters).filter(|it| !it.is_empty());
             let channels: Vec<Channel<'_>> = local_paths
                 .iter()
                 .map(|(name, path, stream)| Channel {
@@ -179,7 +186,8 @@ fn check_tree_columns(
     let channels = ["train", "validation", "test"].into_iter().filter_map(|name| {
         let content_type = spec.channels.get(name)?.content_type.as_deref();
         Some(Channel {
-            content_type: content_type.filter(|it| it.contains("charset=")),
+            content_type: content_type
+                .filter(|it| it.contains("charset=") || it.contains("sheet=")),
             allow_skipped: spec.allow_skipped,
             ..Channel::new(name, local_channels.paths.get(name)?)
         })

@@ -119,7 +119,12 @@ fn prepare_source(
 }
 
 fn parse_table(source: TableSource, is_truncated: bool) -> Result<TablePreview, String> {
-    let options = ReadOptions { limit: Some(MAX_ROWS_READ), ..ReadOptions::default() };
+    // A preview shows the first sheet of several.
+    let options = ReadOptions {
+        limit: Some(MAX_ROWS_READ),
+        keeps_doubtful_data: true,
+        ..ReadOptions::default()
+    };
     let table = table_reader::Table::open(vec![source], &options)?;
     let mut rows = Vec::new();
     if table.layout.columns.is_empty() {

@@ -116,6 +116,7 @@ impl TrainingPipeline<'_> {
                 let options = CreateMonitorArgs {
                     endpoint,
                     baseline,
+                    sheet: self.training.sheet.clone(),
                     min_rows: DEFAULT_MIN_ROWS,
                     ..CreateMonitorArgs::default()
                 };

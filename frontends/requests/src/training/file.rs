@@ -22,6 +22,8 @@ impl TrainingPipeline<'_> {
     fn step_toml(&self, step: TrainingStep, train_options: &[(&str, toml::Value)]) -> String {
         let name = self.name;
         let header = step_header(step);
+        let sheet = self.training.sheet.as_deref().map(toml::Value::from);
+        let sheet_line = sheet.map(|name| format!("sheet = {name}\n")).unwrap_or_default();
 
         match step {
             TrainingStep::Train => {
@@ -51,7 +53,7 @@ impl TrainingPipeline<'_> {
             TrainingStep::Monitor => format!(
                 "\n# Compares the requests with the table. With on-violation = \"{name}\", a drift starts this pipeline again.\n\
                  {header}[steps.monitor.monitor]\nendpoint = \"{name}\"\n\
-                 baseline = \"{{parameters.data}}\"\nevery = \"1h\"\n"
+                 baseline = \"{{parameters.data}}\"\nevery = \"1h\"\n{sheet_line}"
             ),
         }
     }

@@ -273,10 +273,10 @@ def train(job: Job, scratch: Path) -> None:
         "source" if name == "train" else name: table_folder(job, channel, scratch)
         for name, channel in job.channels.items()
     }
-    settings["encodings"] = {
-        "source" if name == "train" else name: channel.encoding
+    settings["read_options"] = {
+        "source" if name == "train" else name: channel.read_options
         for name, channel in job.channels.items()
-        if channel.encoding
+        if channel.read_options
     }
     settings["plain_tables"] = [
         name for name, path in paths.items() if checkpoint.began_with_plain_files(job, path)

@@ -85,10 +85,10 @@ def prepare(
     """Prepares the data, and saves the fitted flow in `folder`.
 
     `paths` locates the flow's tables and the optional `test` table. `prepare_fn` is the tabular or the forecasting
-    implementation. `settings["encodings"]`, if present, has the declared encodings of those tables.
+    implementation. `settings["read_options"]`, if present, has the encodings and sheets of those tables.
     `settings["plain_tables"]` names those whose format defaults to `files`.
     """
-    encodings = {name: {"encoding": it} for name, it in settings.get("encodings", {}).items()}
+    read_options = settings.get("read_options", {})
     plain_tables = settings.get("plain_tables", ())
     is_test_checked = "test" in paths and "test" not in plain_tables
     if is_test_checked and (problem := plain_reading_problem(paths["test"])):
@@ -99,7 +99,7 @@ def prepare(
             raise InputError(
                 "the hyperparameter `target` is missing: specify the column to predict"
             )
-        source = {"uri": settings["source"] or "table.csv"} | encodings.get("source", {})
+        source = {"uri": settings["source"] or "table.csv"} | read_options.get("source", {})
         if SOURCE in plain_tables:
             source["format"] = "files"
         flow = {"target": settings["target"], "seed": seed % 2**32, "source": source}
@@ -121,7 +121,7 @@ def prepare(
         **(flow.get("tables") or {}),
     }.items():
         if table_settings:
-            table_settings.update(encodings.get(name, {}))
+            table_settings.update(read_options.get(name, {}))
             if name in plain_tables and source_kind(paths[name], table_settings) == "files":
                 table_settings["format"] = "files"
 
@@ -284,9 +284,9 @@ def prepare_table(
         }
         data.report["example"] = example_request(table, required_columns)
         if "test" in paths:
-            encoding = settings.get("encodings", {}).get("test")
+            read_options = settings.get("read_options", {}).get("test", {})
             data.test = separate_test.read_test_table(
-                data, split_columns, paths["test"], folder, may_sample, encoding
+                data, split_columns, paths["test"], folder, may_sample, read_options
             )
             separate_test.find_shared_groups(data)
             # A draft stores only the sample of a large table, and would understate the overlap.

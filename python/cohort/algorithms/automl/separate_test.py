@@ -43,7 +43,7 @@ def read_test_table(
     path: Path,
     folder: Path,
     may_sample: Callable[[], bool],
-    encoding: str | None,
+    read_options: dict[str, Any],
 ) -> LabeledRows:
     """Reads a separate test table through the same code path as inference requests."""
     table = split_columns.table
@@ -97,7 +97,7 @@ def read_test_table(
             root=root,
             like=input_layout,
             types=integer_types,
-            encoding=encoding,
+            **read_options,
         )
         positions = [cells.names.index(it["name"]) for it in tables.needed_columns(flow.inputs)]
         all_labels = (labels for _, labels in labeled_batches())

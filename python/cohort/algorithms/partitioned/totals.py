@@ -21,8 +21,11 @@ TAIL_BYTES = 16 << 10
 TOLERANCE = 1e-3
 MIN_ROWS_ABOVE = 4
 MAX_LABEL_LENGTH = 40
+# Rows such as `Min` and `Max` can follow the means.
+MAX_SUMMARY_ROWS = 3
 TOTAL_WORDS = """total totals totale totaal totalt subtotal sum sums summe somme suma gesamt
     gesamtergebnis insgesamt razem итого 合計 合计"""
+MEAN_WORDS = ("mean", "average", "avg", "median")
 # A row with more sums than this needs no other evidence. In a wide table, a few match by chance.
 MIN_SUM_FRACTION = 0.1
 
@@ -54,6 +57,9 @@ def check_totals(
             most_may_be_sums = 2 * sum_count >= count_numbers(full_row)
             may_be_totals = most_may_be_sums and is_outsized(full_row, numbers[:-distance])
 
+        is_category = any(map(has_mean_label, texts[:-distance]))
+        if distance <= MAX_SUMMARY_ROWS and has_mean_label(texts[-distance]) and not is_category:
+            raise NeedsWholeTable(f"{path.name} may end with a row of means")
         if has_many_sums or may_be_totals:
             raise NeedsWholeTable(f"{path.name} may end with a row of totals")
 
@@ -88,6 +94,10 @@ def has_total_label(cells: Iterable[object]) -> bool:
     labels = (cell for cell in cells if isinstance(cell, str) and len(cell) < MAX_LABEL_LENGTH)
     words = {word for label in labels for word in re.split("[ :(]", label.lower())}
     return not words.isdisjoint(TOTAL_WORDS.split())
+
+
+def has_mean_label(cells: Iterable[object]) -> bool:
+    return any(isinstance(cell, str) and cell.lower().rstrip(":") in MEAN_WORDS for cell in cells)
 
 
 def is_outsized(row: numpy.ndarray, rows_above: numpy.ndarray) -> bool:

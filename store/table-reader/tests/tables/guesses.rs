@@ -63,19 +63,40 @@ fn a_table_that_would_be_misread_is_refused() {
     let plain = "<c><v>4</v></c>";
     let two_sheets = build_workbook_with("<sheet name='b' id='2'/>", &[plain]);
     for (bytes, expected_error) in [
-        (two_sheets.clone(), "hide or delete the other sheets"),
+        (two_sheets.clone(), "sheet=NAME"),
         (build_workbook_with("<calcPr fullCalcOnLoad='1'/>", &[zero, plain]), "never computed"),
         ("a,b\nx,1\ny,2\nz,6\nMean,3\n".into(), "the means of the other rows in line 5"),
         ("a,b\nw,1\nx,1\ny,2\nz,6\nTotal,99\n".into(), "totals in line 6"),
     ] {
         let error = read_with(bytes.clone(), json!({})).expect_err(expected_error);
         assert!(error.contains(expected_error), "{error}");
-        assert!(read_with(bytes, json!({"is_earlier": true})).is_ok(), "{expected_error}");
+        for options in [json!({"is_earlier": true}), json!({"keeps_doubtful_data": true})] {
+            assert!(read_with(bytes.clone(), options).is_ok(), "{expected_error}");
+        }
     }
 
     assert_eq!(read_with(two_sheets, json!({"sheet": "b"})).expect("read").rows, "4\n");
     let hidden_sheet = build_workbook_with("<sheet name='b' id='2' state='hidden'/>", &[plain]);
     assert_eq!(read_with(hidden_sheet, json!({})).expect("read").rows, "4\n");
+}
+
+#[test]
+fn a_row_of_means_is_skipped() {
+    let rows = "x,1,10\ny,2,20\nz,6,30\n";
+    for title in ["", "Sales\n\n"] {
+        let text = format!("{title}a,b,c\n{rows}Mean,3,20\n");
+        assert_eq!(read(&text).rows, rows);
+        let earlier_table = read_with(&text, json!({"keeps_doubtful_data": true})).expect("read");
+        assert_eq!(earlier_table.rows, format!("{rows}Mean,3,20\n"));
+    }
+}
+
+#[test]
+fn a_content_type_names_the_sheet() {
+    let mut options = table_reader::ReadOptions::default();
+    options.apply_content_type("text/csv; sheet=\"May Orders\"; doubtful=keep");
+    assert_eq!(options.sheet.as_deref(), Some("May Orders"));
+    assert!(options.keeps_doubtful_data);
 }
 
 #[test]

@@ -24,17 +24,21 @@ pub struct DataSource<'a> {
     pub path: &'a Path,
     /// The name of the encoding that the user has declared for text, such as `cp1252`.
     pub(crate) charset: Option<&'a str>,
+    /// The channel's content type, whose parameters can name a workbook's sheet.
+    pub(crate) content_type: Option<&'a str>,
+    /// See [`crate::Channel::uses_earlier_rules`].
+    pub(crate) uses_earlier_rules: bool,
 }
 
 impl<'a> DataSource<'a> {
     /// Creates a source for a job's channel.
     pub(crate) fn channel(channel: &'a str, path: &'a Path) -> Self {
-        Self { channel: Some(channel), path, charset: None }
+        Self { channel: Some(channel), ..Self::without_channel(path) }
     }
 
     /// Creates a source for a path that belongs to no job.
     pub(crate) fn without_channel(path: &'a Path) -> Self {
-        Self { channel: None, path, charset: None }
+        Self { channel: None, path, charset: None, content_type: None, uses_earlier_rules: false }
     }
 
     /// Takes the encoding of text from a content type such as `text/plain; charset=cp1252`.
@@ -44,7 +48,7 @@ impl<'a> DataSource<'a> {
             .filter_map(|part| part.split_once('='))
             .find(|(key, _)| key.trim().eq_ignore_ascii_case("charset"))
             .map(|(_, name)| name.trim().trim_matches('"'));
-        Self { charset: charset.filter(|name| !name.is_empty()), ..self }
+        Self { charset: charset.filter(|name| !name.is_empty()), content_type, ..self }
     }
 
     /// Returns the encoding of text that has no byte order mark.
@@ -57,7 +61,7 @@ impl<'a> DataSource<'a> {
     where
         'a: 'b,
     {
-        DataSource { channel: self.channel, path, charset: self.charset }
+        DataSource { path, ..*self }
     }
 
     /// Formats `path` relative to this source, for use in messages.

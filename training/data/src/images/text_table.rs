@@ -36,8 +36,12 @@ pub(crate) fn read(
         .iter()
         .map(|name| (*name).to_owned())
         .collect();
+    let mut declared = ReadOptions::default();
+    declared.apply_content_type(source.content_type.unwrap_or_default());
     let options = ReadOptions {
         header_names: names,
+        sheet: declared.sheet,
+        keeps_doubtful_data: declared.keeps_doubtful_data || source.uses_earlier_rules,
         encoding: source.charset.map(str::to_owned),
         limit: Some(SNIFFED_ROWS),
         ..ReadOptions::default()

@@ -56,6 +56,7 @@ pub(crate) struct PartitionReader {
     channel_name: String,
     channel_path: PathBuf,
     content_type: String,
+    uses_earlier_rules: bool,
     stream: Arc<dyn StreamedFiles>,
     options: TableOptions,
     role: TableRole,
@@ -82,6 +83,9 @@ impl PartitionReader {
         let mut hasher = blake3::Hasher::new();
         let settings = (env!("CARGO_PKG_VERSION"), channel.content_type, options, &role, count);
         hasher.update(serde_json::json!(settings).to_string().as_bytes());
+        if channel.uses_earlier_rules {
+            hasher.update(b"earlier rules");
+        }
         for &file in &files {
             hasher.update(format!("\n{file} {}", stream.cache_key(file)).as_bytes());
         }
@@ -90,6 +94,7 @@ impl PartitionReader {
             channel_name: channel.name.into(),
             channel_path: channel.path.into(),
             content_type: channel.content_type.unwrap_or_default().into(),
+            uses_earlier_rules: channel.uses_earlier_rules,
             stream: Arc::clone(stream),
             options: options.clone(),
             role,
@@ -164,6 +169,7 @@ impl PartitionReader {
         };
         formats::apply_content_type(&self.content_type, &mut plan)
             .map_err(|message| self.malformed(message))?;
+        plan.reader_options.keeps_doubtful_data |= self.uses_earlier_rules;
         Ok(plan)
     }
 

@@ -249,7 +249,7 @@ impl PipelineTemplate<'_> {
             .user_flow_uri
             .map_or_else(|| FLOW_FILE.to_owned(), |uri| folder.portable_path(uri));
         let lacks_target = training.flow.as_ref().is_some_and(|flow| flow.target.is_none());
-        // A generated flow has the encoding of its own table.
+        // A generated flow has the encoding and the sheet of its own table.
         let needs_encoding = self.user_flow_uri.is_some() || training.test_uri.is_some();
         let tables = self.tables.iter().map(|(name, uri)| (name.clone(), string_value(uri)));
 
@@ -259,6 +259,7 @@ impl PipelineTemplate<'_> {
             ("data", training.data_uri.as_ref().map(|_| parameter("data"))),
             ("tables", (!self.tables.is_empty()).then(|| toml::Value::Table(tables.collect()))),
             ("encoding", optional_string(&training.encoding).filter(|_| needs_encoding)),
+            ("sheet", optional_string(&training.sheet).filter(|_| needs_encoding)),
             ("secret", string_array(self.secrets)),
             (
                 "test",

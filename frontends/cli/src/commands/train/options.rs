@@ -21,6 +21,9 @@ pub struct TrainOptions {
     /// The encoding of the table and the test table, such as cp1252 for Excel's CSV [default: UTF-8].
     #[arg(long, value_name = "NAME", value_parser = NonEmptyStringValueParser::new())]
     pub encoding: Option<String>,
+    /// The sheet to read, if the table and the test table are workbooks with several.
+    #[arg(long, value_name = "NAME", value_parser = NonEmptyStringValueParser::new())]
+    pub sheet: Option<String>,
     /// The time limit, such as 90s or 1h [default: 5m; with --trials, no limit].
     #[arg(long, value_name = "TIME", value_parser = parse_seconds)]
     pub time: Option<u64>,
@@ -107,6 +110,7 @@ impl TrainOptions {
         Ok(AutoMlRequest {
             test_uri: options.test.map(|text| absolute_uri("test", &text)).transpose()?,
             encoding: options.encoding,
+            sheet: options.sheet,
             target: options.target,
             time_limit_seconds: options.time,
             max_trials: options.trials,
