@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 
 use super::earlier_rules::select_outermost_split;
 use super::numbering::record_missing_shards;
-use super::source::{DataSource, has_extension};
+use super::source::{COMPRESSIONS, DataSource, has_extension};
 use super::splits::DatasetSplit;
 use super::walk::is_hidden;
 use crate::channel::Channel;
@@ -136,6 +136,7 @@ pub(crate) fn select_text_files(
 
     let paths = Vec::from_iter(files.iter().map(|file| file.path.as_path()));
     let mut selected = retain_split(source, Content::Text, &paths, selected, findings)?;
+    skip_unpacked_archives(&paths, &mut selected, findings);
     skip_merged_parts(files, &mut selected, findings);
     record_missing_shards(selected.iter().map(|file| &files[*file].path), &[], findings);
     findings.check_skipped(source, 0, allow_skipped)?;
@@ -159,7 +160,8 @@ pub(crate) fn select_split(
 
     let paths = Vec::from_iter(files.iter().map(|path| channel.relative_path(path)));
     let candidates = Vec::from_iter(0..paths.len());
-    let selected = retain_split(&source, content, &paths, candidates, findings)?;
+    let mut selected = retain_split(&source, content, &paths, candidates, findings)?;
+    skip_unpacked_archives(&paths, &mut selected, findings);
 
     // Only warn, because scripts often use the same file name for every channel.
     let is_training = |path: &&Path| {
@@ -228,6 +230,33 @@ fn named_splits(path: &Path, content: Content) -> Vec<(&Path, DatasetSplit)> {
     splits
 }
 
+/// Returns whether a file's name says nothing but that it is held out, as `test-00-of-02.csv` does.
+fn is_held_out_file(path: &Path) -> bool {
+    let name = path.to_string_lossy();
+    let stem = name.split('.').next().unwrap_or_default();
+    let words = stem.split(|it: char| !it.is_alphabetic()).filter(|it| !["", "of"].contains(it));
+    words.count() == 1
+        && is_named_like_corpus(path)
+        && DatasetSplit::from_name(stem).is_some_and(|split| split != DatasetSplit::Train)
+}
+
+/// Skips `a.jsonl.gz` if it was unpacked to `a.jsonl`, so that its rows are not read twice.
+fn skip_unpacked_archives(
+    paths: &[&Path],
+    selected: &mut Vec<usize>,
+    findings: &mut ChannelFindings,
+) {
+    let names = HashSet::<&Path>::from_iter(selected.iter().map(|file| paths[*file]));
+    let is_unpacked = |path: &Path| {
+        path.extension().is_some_and(|it| COMPRESSIONS.iter().any(|known| it == *known))
+            && names.contains(path.with_extension("").as_path())
+    };
+    for file in selected.extract_if(.., |file| is_unpacked(paths[*file])) {
+        let name = paths[file].display().to_string();
+        findings.record_skipped_file("a compressed copy of another file", name);
+    }
+}
+
 /// Keeps the channel's split, if a folder at any depth holds several.
 fn retain_split(
     source: &DataSource<'_>,
@@ -244,7 +273,17 @@ fn retain_split(
             split_extensions.extend(path.extension());
         }
     }
-    splits_by_folder.retain(|_, splits| splits.len() > 1);
+    // In `data.csv` next to `test.csv`, only the held-out split has a name.
+    let root = Path::new("");
+    let root_files =
+        candidates.iter().map(|file| paths[*file]).filter(|_| content != Content::Images);
+    let root_files = Vec::from_iter(root_files.filter(|path| path.parent() == Some(root)));
+    let has_unnamed_split = root_files.iter().filter(|it| is_held_out_file(it)).any(|held_out| {
+        root_files.iter().any(|other| {
+            other.extension() == held_out.extension() && named_splits(other, content).is_empty()
+        })
+    });
+    splits_by_folder.retain(|folder, it| it.len() > 1 || (has_unnamed_split && *folder == root));
     if splits_by_folder.is_empty() {
         return Ok(candidates);
     }

@@ -223,15 +223,16 @@ pub(crate) fn detect_archive(leading_bytes: &[u8]) -> Result<Option<&'static str
     }
 }
 
+/// The extensions of the compression formats that the readers open.
+pub(super) const COMPRESSIONS: [&str; 4] = ["gz", "zst", "zstd", "xz"];
+
 /// Returns whether `path` has one of `extensions` (lowercase, without the dot), ignoring a trailing
 /// `.gz`, `.zst`, `.zstd` or `.xz`.
 pub fn has_extension(path: &Path, extensions: &[&str]) -> bool {
     let name = path.file_name().map(|n| n.to_string_lossy().to_ascii_lowercase());
     let name = name.unwrap_or_default();
-    let name = [".gz", ".zst", ".zstd", ".xz"]
-        .iter()
-        .find_map(|suffix| name.strip_suffix(suffix))
-        .unwrap_or(&name);
+    let compressed = name.rsplit_once('.').filter(|(_, ending)| COMPRESSIONS.contains(ending));
+    let name = compressed.map_or(name.as_str(), |(unpacked, _)| unpacked);
     name.rsplit_once('.').is_some_and(|(_, e)| extensions.contains(&e))
 }
 

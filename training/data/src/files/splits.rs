@@ -99,6 +99,25 @@ mod tests {
     }
 
     #[test]
+    fn a_held_out_file_next_to_unnamed_data_is_refused() {
+        let channel = Channel::new("train", Path::new("/data"));
+        for held_out in ["test.csv", "validation-00000-of-00001.csv"] {
+            let files = ["data.csv", held_out].map(|name| channel.path.join(name));
+            let mut findings = ChannelFindings::default();
+            let error = select_split(&channel, Content::Rows, files.into(), &mut findings);
+            assert!(error.unwrap_err().to_string().contains("`data.csv` is in none of them"));
+        }
+        let documents = ["blood_test.txt", "x_ray.txt"];
+        assert_eq!(selected_files("train", &documents), documents);
+    }
+
+    #[test]
+    fn an_unpacked_file_is_read_once() {
+        let files = ["a.csv", "a.csv.gz", "b.csv.gz"];
+        assert_eq!(selected_files("train", &files), ["a.csv", "b.csv.gz"]);
+    }
+
+    #[test]
     fn the_name_of_an_image_is_no_split() {
         let channel = Channel::new("train", Path::new("/data"));
         let files = ["cat/test_1.png", "cat/train_1.png"].map(|name| channel.path.join(name));
