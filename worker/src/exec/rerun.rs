@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 
 use api::display::format_bytes;
 use serde::{Deserialize, Serialize};
+use store::LockFile;
 use store::secrets::may_be_secret;
 
 use super::namespace;
@@ -56,7 +57,7 @@ impl RerunFolders {
     /// Protects the user's folder from this process, and records the working folder's state.
     pub(super) fn enter(&self) -> io::Result<()> {
         // Another process on this host may be replacing the links.
-        let lock_file = File::create(self.source_dir.with_extension("lock"))?;
+        let lock_file = LockFile::open(&self.source_dir.with_extension("lock"))?;
         lock_file.lock()?;
 
         let links = self.find_links();
