@@ -133,7 +133,8 @@ fn the_header_of_a_table_of_strings_is_not_guessed() {
         format!("{},{town}\n", ["owl", "cat", "dog"][class as usize])
     });
     let unusual_start = format!("fox,Rome\n{rows}");
-    let error = open_stream(CountingFiles::from_csv(unusual_start.clone())).unwrap_err();
+    let files = InMemoryFiles::shared([("a.csv", unusual_start.clone().into_bytes())]);
+    let error = open_stream(files).unwrap_err();
     assert!(error.to_string().contains("header=absent"), "{error}");
 
     // The first file shows that there is no header, so the second one keeps its first row.
