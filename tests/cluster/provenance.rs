@@ -6,6 +6,7 @@ use std::process::Command;
 
 use serde_json::{Value, json};
 
+use crate::common::network::enter_network_namespace;
 use crate::common::{
     CommandOutput, RunningProcess, build_cli_command, cluster_up, fetch_job_status, invoke_cli,
     invoke_cli_json, new_scratch_dir, run, wait_for_workers, weights_digest, write_small_job,
@@ -133,6 +134,40 @@ fn a_rerun_of_changed_code_saves_its_changes_as_output() {
 
     let saved = dir.join("worker-w1/runs/second/saved/output/changed-files");
     for name in ["log.csv", "data/old.csv", "new.csv"] {
+        assert_eq!(read(&saved.join(name)), "rerun\n");
+    }
+    cluster_process.stop();
+}
+
+#[test]
+fn a_confined_rerun_of_changed_code_saves_its_changes_as_output() {
+    let Some(_network) = enter_network_namespace() else { return };
+    let folder = new_scratch_dir();
+    let (project, dir) = (folder.join("project"), folder.join("cluster"));
+    let write = |name: &str, text: &str| fs::write(project.join(name), text).expect("written");
+    fs::create_dir(&project).expect("created");
+    write("old.csv", "mine");
+    write("train.sh", "if [ -e again ]; then echo rerun | tee log.csv old.csv new.csv; fi; true");
+
+    let cluster_process = cluster_up(&dir, &[]);
+    wait_for_workers(&dir, 1);
+    run_cli_in(&project, &dir, "run --name first -- sh train.sh").expect_code(0);
+
+    write("again", "");
+    write("log.csv", "mine");
+    write("train.sh", "true");
+    for line in
+        ["user add ada --administrator", "roles on --strict", "rerun first --name second --follow"]
+    {
+        run_cli_in(&project, &dir, line).expect_code(0);
+    }
+    let read = |path: &Path| fs::read_to_string(path).expect("a file");
+    assert_eq!(read(&project.join("log.csv")), "mine");
+    assert_eq!(read(&project.join("old.csv")), "mine");
+    assert!(!project.join("new.csv").exists());
+
+    let saved = dir.join("worker-w1/runs/second/saved/output/changed-files");
+    for name in ["log.csv", "new.csv"] {
         assert_eq!(read(&saved.join(name)), "rerun\n");
     }
     cluster_process.stop();

@@ -2,15 +2,17 @@
 //!
 //! A rerun of changed code works in a copy of that code, with links to the other files of the
 //! user's folder. An overlay on that folder catches the writes through these links. If the host
-//! allows no overlay, copies replace the links.
+//! allows no overlay, copies replace the links. A project's user who cannot write to the folder
+//! needs neither.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, Metadata};
-use std::io;
-use std::os::unix::fs::{MetadataExt, symlink};
+use std::io::{self, Read};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, symlink};
 use std::path::{Path, PathBuf};
 
 use api::display::format_bytes;
+use nix::unistd::{AccessFlags, access};
 use serde::{Deserialize, Serialize};
 use store::LockFile;
 use store::secrets::may_be_secret;
@@ -21,6 +23,8 @@ use crate::paths::fd_path;
 /// The subfolder of the output that receives the changed files.
 const OUTPUT_SUBFOLDER: &str = "changed-files";
 const START_FILE: &str = "start.json";
+/// The worker reads no more of [`START_FILE`], because the program can replace it.
+const MAX_START_BYTES: u64 = 256 << 20;
 /// Without an overlay, linked files are copied up to this size.
 const MAX_COPIED_BYTES: u64 = 4 << 30;
 /// Files that mark a build cache or a virtual environment.
@@ -37,6 +41,9 @@ pub(crate) struct RerunFolders {
     pub(crate) changes_dir: PathBuf,
     /// The cluster's own folders, which must stay shared even if they are inside the user's folder.
     pub(crate) passthrough_dirs: Vec<PathBuf>,
+    /// Whether the process runs as its project's user, for whom the project's folders are read-only.
+    #[serde(default)]
+    pub(crate) is_jailed: bool,
 }
 
 /// What a process found when it started.
@@ -61,7 +68,8 @@ impl RerunFolders {
         lock_file.lock()?;
 
         let links = self.find_links();
-        if !links.is_empty() && !self.mount_overlay()? {
+        let is_read_only = self.is_jailed && access(&self.user_folder, AccessFlags::W_OK).is_err();
+        if !is_read_only && !links.is_empty() && !self.mount_overlay()? {
             self.replace_with_copies(&links, MAX_COPIED_BYTES)?;
         }
         self.record_start()
@@ -168,7 +176,14 @@ impl RerunFolders {
         source_dir: &Path,
         output_dir: &Path,
     ) -> io::Result<Option<String>> {
-        let Ok(json) = fs::read(changes_dir.join(START_FILE)) else { return Ok(None) };
+        // If the program has left a named pipe there, opening it must not block.
+        let start_file = File::options()
+            .read(true)
+            .custom_flags(libc::O_NONBLOCK)
+            .open(changes_dir.join(START_FILE));
+        let Ok(start_file) = start_file else { return Ok(None) };
+        let mut json = Vec::new();
+        start_file.take(MAX_START_BYTES).read_to_end(&mut json)?;
         let start: StartState = serde_json::from_slice(&json)?;
 
         let mut has_saved = false;
@@ -254,7 +269,13 @@ mod tests {
         }
         let passthrough_dirs = vec![user_folder.join(".cohort")];
         let changes_dir = root.join("changes");
-        Ok(RerunFolders { user_folder, source_dir, changes_dir, passthrough_dirs })
+        Ok(RerunFolders {
+            user_folder,
+            source_dir,
+            changes_dir,
+            passthrough_dirs,
+            is_jailed: false,
+        })
     }
 
     #[test]

@@ -145,10 +145,9 @@ impl CommandContext<'_> {
             .collect()
     }
 
-    /// Returns the folders of a rerun that works in a copy of its code. A jailed process cannot
-    /// write to the user's folder, so it gets `None`.
+    /// Returns the folders of a rerun that works in a copy of its code.
     fn rerun_folders(&self, spec: &CommandSpec) -> Option<RerunFolders> {
-        if spec.origin.repeats.is_none() || spec.source.is_none() || self.jail().is_some() {
+        if spec.origin.repeats.is_none() || spec.source.is_none() {
             return None;
         }
 
@@ -161,6 +160,7 @@ impl CommandContext<'_> {
             source_dir: folders.source_dir(&self.task.workload),
             changes_dir: folders.overlays_dir(self.task).join(RerunFolders::CHANGES_DIR),
             passthrough_dirs,
+            is_jailed: self.jail().is_some(),
         })
     }
 
