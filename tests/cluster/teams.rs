@@ -200,6 +200,8 @@ fn roles_are_strict_by_default_and_come_on_with_the_first_member() {
     assert_output_contains(&refusal, "--without-roles");
     assert!(list_field(dir, "user list", "name").is_empty());
     run_ok("user add ada --administrator");
+    let refusal = run_expecting_code(dir, "user add ann --role vision=member", EXIT_NOT_FOUND);
+    assert_output_contains(&refusal, "cluster project add vision");
     assert_roles_are(false);
     run_ok("roles on");
     assert_roles_are(true);

@@ -2,13 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use api::Name;
 use api::caller::Role;
 use api::protocol::command::Precondition;
+use api::records::DEFAULT_PROJECT;
+use api::{ExitClass, Name};
 use clap::{Args, Subcommand};
 use client::ClusterClient;
 use coordinator_core::kinds::RecordOf;
-use coordinator_core::kinds::team::{User, UserSpec};
+use coordinator_core::kinds::team::{Project, User, UserSpec};
 use serde_json::{Value, json};
 
 use super::{connect_without_project, dash_if_empty, delete_record, first_member};
@@ -62,6 +63,40 @@ fn parse_project_role(text: &str) -> Result<(Name, Option<Role>), String> {
 }
 
 impl UserArgs {
+    /// Finds the mistakes for which the leader would refuse the user, before roles are turned on.
+    async fn check(&self, client: &ClusterClient) -> Result<()> {
+        // Other callers see only some projects, and the leader refuses them anyway.
+        if !client.whoami().await?.is_administrator {
+            return Ok(());
+        }
+
+        let projects = client.all_records::<Project>().await?;
+        for (project, role) in self.role.iter().filter(|(_, role)| role.is_some()) {
+            let name = project.as_str();
+            if name != DEFAULT_PROJECT && !projects.iter().any(|it| it.id == name) {
+                return Err(CliError::new(ExitClass::NotFound, format!("no project `{name}`"))
+                    .with_hint(format!(
+                        "`cluster project add {name}` adds it, and `cluster project list` lists the others"
+                    )));
+            }
+            if *role == Some(Role::Administrator) {
+                return Err(CliError::usage(format!(
+                    "the administrator role applies to the whole cluster, not to project `{name}`: use --administrator"
+                )));
+            }
+        }
+
+        if let Some(subject) = self.subject.as_deref().filter(|it| !it.is_empty()) {
+            let users = client.all_records::<User>().await?;
+            let other = users.iter().find(|it| it.name != self.name && it.spec.subject == subject);
+            if let Some(other) = other {
+                let message = format!("user `{}` already has this subject", other.id);
+                return Err(CliError::new(ExitClass::Conflict, message));
+            }
+        }
+        Ok(())
+    }
+
     /// Turns roles on if this user is about to be the first who is not an administrator.
     async fn protect_token(&self, global: &GlobalArgs, client: &ClusterClient) -> Result<()> {
         if !self.without_roles
@@ -110,6 +145,7 @@ pub async fn execute(global: &GlobalArgs, command: UserCommand) -> Result<()> {
         UserCommand::Add(args) => {
             let mut spec = UserSpec::default();
             args.apply_to(&mut spec)?;
+            args.check(&client).await?;
             // A name that is taken is refused below, and must not turn roles on.
             if !spec.is_administrator && client.record::<User>(args.name.as_str()).await.is_err() {
                 args.protect_token(global, &client).await?;
@@ -117,9 +153,11 @@ pub async fn execute(global: &GlobalArgs, command: UserCommand) -> Result<()> {
             client.apply::<User>(args.name, &spec, BTreeMap::new(), Precondition::Absent).await?
         }
         UserCommand::Set(args) => {
+            args.check(&client).await?;
             if args.administrator == Some(false) {
-                // A misspelt name must not turn roles on.
-                client.record::<User>(args.name.as_str()).await?;
+                // A misspelt name, or a role that cannot be removed, must not turn roles on.
+                let mut user = client.record::<User>(args.name.as_str()).await?;
+                args.apply_to(&mut user.spec)?;
                 args.protect_token(global, &client).await?;
             }
             client
