@@ -116,7 +116,8 @@ fn is_megatron_cache(path: &Path) -> bool {
 /// `findings`. A source without a channel gets the training split.
 ///
 /// # Errors
-/// Fails if the channel's split is unclear, or if a numbered shard is missing.
+/// Fails if the channel's split is unclear, a file is there both compressed and unpacked, or a
+/// numbered shard is missing.
 pub(crate) fn select_text_files(
     source: &DataSource<'_>,
     files: &[ListedFile],
@@ -136,7 +137,7 @@ pub(crate) fn select_text_files(
 
     let paths = Vec::from_iter(files.iter().map(|file| file.path.as_path()));
     let mut selected = retain_split(source, Content::Text, &paths, selected, findings)?;
-    skip_unpacked_archives(&paths, &mut selected, findings);
+    refuse_unpacked_archives(source, &paths, &selected)?;
     skip_merged_parts(files, &mut selected, findings);
     record_missing_shards(selected.iter().map(|file| &files[*file].path), &[], findings);
     findings.check_skipped(source, 0, allow_skipped)?;
@@ -146,7 +147,7 @@ pub(crate) fn select_text_files(
 /// Returns the tables or images of the channel's split, and records the others in `findings`.
 ///
 /// # Errors
-/// Fails if the channel's split is unclear.
+/// Fails if the channel's split is unclear, or if a table is there both compressed and unpacked.
 pub(crate) fn select_split(
     channel: &Channel<'_>,
     content: Content,
@@ -160,8 +161,8 @@ pub(crate) fn select_split(
 
     let paths = Vec::from_iter(files.iter().map(|path| channel.relative_path(path)));
     let candidates = Vec::from_iter(0..paths.len());
-    let mut selected = retain_split(&source, content, &paths, candidates, findings)?;
-    skip_unpacked_archives(&paths, &mut selected, findings);
+    let selected = retain_split(&source, content, &paths, candidates, findings)?;
+    refuse_unpacked_archives(&source, &paths, &selected)?;
 
     // Only warn, because scripts often use the same file name for every channel.
     let is_training = |path: &&Path| {
@@ -240,21 +241,29 @@ fn is_held_out_file(path: &Path) -> bool {
         && DatasetSplit::from_name(stem).is_some_and(|split| split != DatasetSplit::Train)
 }
 
-/// Skips `a.jsonl.gz` if it was unpacked to `a.jsonl`, so that its rows are not read twice.
-fn skip_unpacked_archives(
+/// Refuses `a.jsonl.gz` next to `a.jsonl`. Their names do not tell whether reading both repeats rows,
+/// or skipping one loses rows.
+fn refuse_unpacked_archives(
+    source: &DataSource<'_>,
     paths: &[&Path],
-    selected: &mut Vec<usize>,
-    findings: &mut ChannelFindings,
-) {
+    selected: &[usize],
+) -> Result<(), DataError> {
     let names = HashSet::<&Path>::from_iter(selected.iter().map(|file| paths[*file]));
-    let is_unpacked = |path: &Path| {
-        path.extension().is_some_and(|it| COMPRESSIONS.iter().any(|known| it == *known))
-            && names.contains(path.with_extension("").as_path())
-    };
-    for file in selected.extract_if(.., |file| is_unpacked(paths[*file])) {
-        let name = paths[file].display().to_string();
-        findings.record_skipped_file("a compressed copy of another file", name);
+    for path in selected.iter().map(|file| paths[*file]) {
+        let unpacked = path.with_extension("");
+        if path.extension().is_some_and(|it| COMPRESSIONS.iter().any(|known| it == *known))
+            && is_named_like_corpus(path)
+            && names.contains(unpacked.as_path())
+        {
+            return Err(source.malformed(format!(
+                "holds both `{}` and `{}`, expected one of them: remove one if they have the same \
+                 content, or rename one to read both",
+                unpacked.display(),
+                path.display()
+            )));
+        }
     }
+    Ok(())
 }
 
 /// Keeps the channel's split, if a folder at any depth holds several.

@@ -112,9 +112,15 @@ mod tests {
     }
 
     #[test]
-    fn an_unpacked_file_is_read_once() {
-        let files = ["a.csv", "a.csv.gz", "b.csv.gz"];
-        assert_eq!(selected_files("train", &files), ["a.csv", "b.csv.gz"]);
+    fn a_table_next_to_its_compressed_form_is_refused() {
+        let channel = Channel::new("train", Path::new("/data"));
+        let files = ["a.csv", "a.csv.gz"].map(|name| channel.path.join(name));
+        let error =
+            select_split(&channel, Content::Rows, files.into(), &mut ChannelFindings::default());
+        assert!(error.unwrap_err().to_string().contains("both `a.csv` and `a.csv.gz`"));
+
+        let files = ["a.csv", "b.csv.gz", "images-idx3-ubyte", "images-idx3-ubyte.gz"];
+        assert_eq!(selected_files("train", &files), files);
     }
 
     #[test]
