@@ -469,12 +469,31 @@ pub struct DataCheckArgs {
     #[arg(long)]
     pub rows: bool,
     /// The sheet to read, if a workbook has several.
-    #[arg(long, value_name = "NAME")]
+    #[arg(long, value_name = "NAME", value_parser = parse_sheet)]
     pub sheet: Option<String>,
     /// The encoding of text without a byte order mark, such as cp1252 [default: UTF-8]. A job file
     /// names it in a channel's content type instead.
-    #[arg(long, value_name = "NAME")]
+    #[arg(long, value_name = "NAME", value_parser = parse_encoding)]
     pub encoding: Option<String>,
+}
+
+/// Checks a sheet's name that will be passed in a content type, where `;` ends a value.
+pub(crate) fn parse_sheet(name: &str) -> Result<String, &'static str> {
+    if name.is_empty() {
+        return Err("expected the name of a sheet");
+    }
+    if name.contains(';') {
+        return Err("a sheet with `;` in its name cannot be selected: rename it in the workbook");
+    }
+    Ok(name.to_owned())
+}
+
+/// Checks the name of an encoding.
+pub(crate) fn parse_encoding(name: &str) -> Result<String, &'static str> {
+    table_reader::find_encoding(name).map(|_| name.to_owned()).map_err(|_| {
+        "unknown encoding: expected a name such as cp1252 (Windows' \"ANSI\" in Western Europe and \
+         the Americas), cp1251 or shift_jis"
+    })
 }
 
 /// Keeps the positions of samples from overflowing.
@@ -522,7 +541,7 @@ pub struct DataPackArgs {
     #[arg(long, value_name = "NAME")]
     pub text_column: Option<String>,
     /// The encoding of files without a byte order mark, such as cp1252 [default: UTF-8].
-    #[arg(long, value_name = "NAME")]
+    #[arg(long, value_name = "NAME", value_parser = parse_encoding)]
     pub encoding: Option<String>,
     /// Use only files with these extensions, separated by commas [default: all text files].
     #[arg(long, value_delimiter = ',')]

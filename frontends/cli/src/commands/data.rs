@@ -231,7 +231,8 @@ fn check_files(channels: &[Channel<'_>], force_rows: bool) -> Result<Vec<Channel
         Err(DataError::Malformed { is_non_image_table: true, .. }) => check_as_rows(),
         Err(error @ DataError::TooLarge { .. }) => Err(CliError::from(error)
             .with_hint("a job streams such data: check them with `cluster data check JOB.toml`")),
-        Err(error @ DataError::Malformed { .. }) => {
+        // The hint would mislead if the data cannot be read as rows either.
+        Err(error @ DataError::Malformed { .. }) if check_as_rows().is_ok() => {
             Err(CliError::from(error).with_hint("if the data are rows of features, add --rows"))
         }
         reports => Ok(reports?),

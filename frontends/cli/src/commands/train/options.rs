@@ -8,6 +8,7 @@ use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
 use python::automl::{AutoMlRequest, METRICS, PROBLEM_TYPES};
 
+use crate::args::{parse_encoding, parse_sheet};
 use crate::commands::{flow, table};
 use crate::error::{CliError, Result};
 
@@ -19,10 +20,10 @@ pub struct TrainOptions {
     #[arg(long, value_name = "COLUMN")]
     pub target: Option<String>,
     /// The encoding of the table and the test table, such as cp1252 for Excel's CSV [default: UTF-8].
-    #[arg(long, value_name = "NAME", value_parser = NonEmptyStringValueParser::new())]
+    #[arg(long, value_name = "NAME", value_parser = parse_encoding)]
     pub encoding: Option<String>,
     /// The sheet to read, if the table and the test table are workbooks with several.
-    #[arg(long, value_name = "NAME", value_parser = NonEmptyStringValueParser::new())]
+    #[arg(long, value_name = "NAME", value_parser = parse_sheet)]
     pub sheet: Option<String>,
     /// The time limit, such as 90s or 1h [default: 5m; with --trials, no limit].
     #[arg(long, value_name = "TIME", value_parser = parse_seconds)]
