@@ -12,14 +12,15 @@ use half::bf16;
 
 use super::product::MatmulOutput;
 
-/// The fewest rows of a product. For fewer, cuBLASLt has kernels without tensor cores.
-const MIN_ROWS: usize = 16;
+/// The rows of a product are a multiple of this. Up to here, reading the weight takes most of the
+/// time. With 48 rows or fewer, cuBLASLt's unsplit kernel for 14,336 inputs is eight times slower.
+const MIN_ROWS: usize = 128;
 /// A weight uses cuBLASLt only if this many rows give the same bits as the fewest.
 const TRIAL_ROWS: usize = 256;
 
 /// Returns the number of rows that a product reads and writes for `rows` tokens.
 pub(super) fn padded_rows(rows: usize) -> usize {
-    rows.next_multiple_of((rows.next_power_of_two() / 8).clamp(MIN_ROWS, 128))
+    rows.next_multiple_of(MIN_ROWS)
 }
 
 /// All that the choice of a kernel can depend on: the rows, inputs and outputs, and whether there

@@ -44,14 +44,15 @@ struct OutputLoss {
     rows: usize,
     inputs: usize,
     classes: usize,
-    /// The length of a row of logits. Tensor cores are several times slower for other multiples.
+    /// The length of a row of logits, and the number of classes that the products see. cuBLASLt is
+    /// six times slower for GPT-2's 50,257, even if only the distance between rows is padded.
     stride: usize,
 }
 
 #[derive(Clone, Debug)]
 struct OutputLossState {
     x: MatmulOperand,
-    /// As `[inputs, classes]`.
+    /// As `[inputs, stride]`, padded with zeros.
     weight: MatmulOperand,
     d_logits: GpuValues,
     weight_gradient_sum: Option<Buffer>,
@@ -62,11 +63,13 @@ impl OutputLoss {
         let Self { gpu, inputs, classes, stride, .. } = *self;
         let weight = to_compute_values(gpu, weight);
         if self.is_transposed {
+            let weight =
+                if stride == classes { weight } else { weight.zero_padded(stride * inputs) };
             MatmulOperand::new(weight, inputs).transposed()
         } else if stride == classes {
             MatmulOperand::new(weight, classes)
         } else {
-            MatmulOperand::padded(take_columns(&weight, [classes, 0, stride], 1.0), classes, stride)
+            MatmulOperand::new(take_columns(&weight, [classes, 0, stride], 1.0), stride)
         }
     }
 
@@ -121,7 +124,7 @@ impl FusedOp<2> for OutputLoss {
         let Self { rows, inputs, classes, stride, .. } = *self;
         assert_eq!(as_slice(&gradient), [1.0], "the backward pass starts at this loss");
         let dx = needs_dx.then(|| {
-            let d_logits = MatmulOperand::padded(saved.d_logits.clone(), classes, stride);
+            let d_logits = MatmulOperand::new(saved.d_logits.clone(), stride);
             let dx = matmul(&d_logits, &saved.weight.clone().transposed(), None, inputs);
             wrap_tensor(&[rows, inputs], dx)
         });

@@ -171,6 +171,19 @@ impl GpuValues {
         }
     }
 
+    /// Returns a copy that is extended with zeros to `len` values.
+    pub(crate) fn zero_padded(&self, len: usize) -> Self {
+        fn pad<T: cuda::Element>(buffer: &Buffer<T>, len: usize) -> Buffer<T> {
+            let padded = buffer.gpu().zeros(len);
+            buffer.gpu().compute_stream().copy(buffer, &padded.view(0..buffer.len()));
+            padded
+        }
+        match self {
+            Self::F32(buffer) | Self::F32WithBf16Copy(buffer, _) => Self::F32(pad(buffer, len)),
+            Self::Bf16(buffer) => Self::Bf16(pad(buffer, len)),
+        }
+    }
+
     /// Waits for the GPU and downloads the values.
     pub(crate) fn read(&self) -> Vec<f32> {
         match self {
