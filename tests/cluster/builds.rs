@@ -114,7 +114,11 @@ fn an_image_is_built_trains_on_another_worker_and_serves() {
     };
     write_files(app, &[("text", "b")]);
     assert_build_output("", "one b old 644 text");
+    // An owner-only file may be a secret. It is neither sent nor left out.
     chmod(0o600).expect("changed");
+    let refusal = build("").expect_code(2).stderr;
+    assert!(refusal.contains("`text`") && refusal.contains(".dockerignore"), "{refusal}");
+    write_files(app, &[(".clusterignore", "!text\n!link\n")]);
     assert_build_output("", "one b old 600 text");
     fs::remove_file(app.join("link")).expect("removed");
     symlink("sub", app.join("link")).expect("made");

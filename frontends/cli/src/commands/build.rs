@@ -134,7 +134,18 @@ async fn build_image(
             || source::should_upload(entry) && !rules_for_walk.ignores_subtree(&root, entry.path())
     };
     let walk = WalkBuilder::new(&folder).standard_filters(false).filter_entry(should_visit).build();
-    let mut tree = source::list_walked_files(&folder, walk, &source::cluster_key_folders(&access))?;
+    let key_folders = source::cluster_key_folders(&access);
+    let (mut tree, mut secrets) = source::list_walked_files(&folder, walk, &key_folders)?;
+    // Without such a file, `COPY .` would succeed and give another image than Docker's.
+    secrets.retain(|name| !ignore_rules.is_ignored(name));
+    if !secrets.is_empty() {
+        return Err(CliError::usage(format!(
+            "the build context has files that may hold secrets, which others could read in the \
+             store: {}; list them in .dockerignore, or send one with a line `!NAME` in {}",
+            source::format_names(secrets),
+            worker::IGNORE_FILE
+        )));
+    }
     ignore_rules.remove_from(&mut tree);
     let uploaded_source = source::upload_tree(global, &folder, tree, &access, &store).await?;
 

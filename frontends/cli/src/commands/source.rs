@@ -112,15 +112,30 @@ pub(super) fn should_upload(entry: &DirEntry) -> bool {
 /// `cluster login` wrote. Other likely secrets are left out unless a `!` line in `.clusterignore`
 /// matches them.
 fn list_files(folder: &Path, key_folders: &[PathBuf]) -> Result<FileTree> {
-    list_walked_files(folder, source_files(folder, should_upload), key_folders)
+    let walk = source_files(folder, should_upload);
+    let (tree, secrets) = list_walked_files(folder, walk, key_folders)?;
+    if !secrets.is_empty() {
+        eprintln!(
+            "note: files that may hold secrets are not sent to the cluster: {}; pass a secret with \
+             --secret, or send a file with a line `!NAME` in {IGNORE_FILE}",
+            format_names(secrets)
+        );
+    }
+    Ok(tree)
 }
 
-/// Like `list_files`, but with the ignore rules of `walk`.
+pub(super) fn format_names(mut names: Vec<String>) -> String {
+    names.sort();
+    Vec::from_iter(names.iter().map(|name| format!("`{}`", output::sanitize(name)))).join(", ")
+}
+
+/// Like `list_files`, but with the ignore rules of `walk`. Also returns the names of the likely
+/// secrets that it has left out.
 pub(super) fn list_walked_files(
     folder: &Path,
     walk: Walk,
     key_folders: &[PathBuf],
-) -> Result<FileTree> {
+) -> Result<(FileTree, Vec<String>)> {
     let mut tree = FileTree::default();
     let (user_rules, _) = Gitignore::new(folder.join(IGNORE_FILE));
     let mut secret_names = Vec::new();
@@ -146,21 +161,12 @@ pub(super) fn list_walked_files(
 
         let relative_path = path.strip_prefix(folder).unwrap_or(path);
         if may_be_secret(folder, path) && !user_rules.matched(relative_path, false).is_whitelist() {
-            secret_names.push(format!("`{}`", output::sanitize(&relative_path.to_string_lossy())));
+            secret_names.push(relative_path.to_string_lossy().into_owned());
         } else {
             tree.add_path(folder, path)?;
         }
     }
-
-    if !secret_names.is_empty() {
-        secret_names.sort();
-        eprintln!(
-            "note: files that may hold secrets are not sent to the cluster: {}; pass a secret with \
-             --secret, or send a file with a line `!NAME` in {IGNORE_FILE}",
-            secret_names.join(", ")
-        );
-    }
-    Ok(tree)
+    Ok((tree, secret_names))
 }
 
 fn is_key_folder(folder: &Path) -> bool {

@@ -31,7 +31,7 @@ impl IgnoreRules {
         Ok(Self(rules.collect::<Result<_>>()?))
     }
 
-    fn is_ignored(&self, path: &str) -> bool {
+    pub(super) fn is_ignored(&self, path: &str) -> bool {
         let last_match = self.0.iter().rfind(|(glob, _)| matches(glob, Path::new(path)));
         last_match.is_some_and(|(_, is_exception)| !is_exception)
     }
