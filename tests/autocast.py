@@ -173,7 +173,7 @@ def main() -> None:
     shutil.copy("first/tokenizer.json", "start")
     cluster("import", "start")
 
-    cohort_f32 = train_with_cohort("f32")
+    cohort_f32 = train_with_cohort("f32", "resources.device=cpu")
     pytorch_f32 = train_with_pytorch(text, autocast=False)
     print(f"the loss falls from {pytorch_f32.losses[0]:.3f} to {pytorch_f32.losses[-1]:.3f}")
     assert pytorch_f32.losses[-1] < pytorch_f32.losses[0] / 2

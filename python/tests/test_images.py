@@ -36,7 +36,10 @@ def write_channels(folder, contents, content_type="", selects_files=False):
 
 def test_a_channel_reads_the_images_and_lists_of_its_split(tmp_path):
     images = ["train/cat/test_1.png", "train/dog/1.png", "val/cat/2.png"]
-    lists = {"notes/train.lst": "0\t1\tval/cat/2.png", "notes/val.lst": "0\t0\ttrain/dog/1.png"}
+    lists = {
+        "train_notes/train.lst": "0\t1\tval/cat/2.png",
+        "train_notes/val.lst": "0\t0\ttrain/dog/1.png",
+    }
     contents = {f"train/{name}": "image" for name in images} | lists
     files = write_channels(tmp_path, contents, selects_files=True)
 
