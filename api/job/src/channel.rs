@@ -11,6 +11,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::buckets::{is_object_uri, object_path};
 
+/// The channel that holds a job's base model: a folder with the weights and `model.json`.
+pub const BASE_CHANNEL: &str = "model";
+
 /// One data channel.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, expecting = "a table such as { uri = \"train.csv\" }")]

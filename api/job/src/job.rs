@@ -29,7 +29,7 @@ pub use self::parallel::{
 pub use self::ranks::{ElasticRange, RankCount};
 pub use self::unset::UnsetSettings;
 use crate::buckets::{self, ObjectSelection, OutputSpec};
-pub use crate::channel::{Channel, is_training_channel};
+pub use crate::channel::{BASE_CHANNEL, Channel, is_training_channel};
 use crate::document::{self, DocumentError};
 use crate::ids::{Name, Step};
 use crate::origin::Origin;

@@ -16,6 +16,7 @@ use store::{SigningKeys, Store};
 use worker::offload::OffloadHost;
 
 use crate::error::{CliError, ErrorContext, Result};
+use crate::native_algorithms::LinkedAlgorithms;
 use crate::processes::current_binary;
 use crate::{api_options, task_handlers};
 
@@ -88,6 +89,7 @@ pub fn build_frontends(
     let objects = store::objects::ObjectClient::from_config(&store_config);
     let console = ConsoleOptions {
         catalogue: catalogue.clone(),
+        native_algorithms: &LinkedAlgorithms,
         openid,
         client,
         store,

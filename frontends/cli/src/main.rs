@@ -22,6 +22,7 @@ mod follow;
 mod frontends;
 mod http;
 mod hub;
+mod native_algorithms;
 mod output;
 mod plot;
 mod processes;

@@ -37,6 +37,8 @@ pub struct ConsoleOptions {
     pub apps: Arc<AppProxy>,
     /// The pretrained models.
     pub catalogue: requests::catalogue::Catalogue,
+    /// The schemas and the planner for the job forms.
+    pub native_algorithms: &'static dyn requests::NativeAlgorithms,
     /// The OpenID Connect provider for signing in.
     pub openid: OpenIdSection,
 }

@@ -21,7 +21,8 @@ impl RequestError {
         Self { class, message: message.into(), hint: None }
     }
 
-    pub(crate) fn usage(message: impl Into<String>) -> Self {
+    /// Creates an error about the user's input.
+    pub fn usage(message: impl Into<String>) -> Self {
         Self::new(ExitClass::Usage, message)
     }
 
@@ -48,13 +49,7 @@ macro_rules! from_errors {
 
 from_errors!(|error| error.exit_class(); client::ClientError);
 from_errors!(|_| ExitClass::Corrupt; store::DescriptorError);
-from_errors!(
-    |_| ExitClass::Usage;
-    api::job::JobError,
-    api::ids::NameError,
-    algorithms::AlgorithmError,
-    planner::PlanError
-);
+from_errors!(|_| ExitClass::Usage; api::job::JobError, api::ids::NameError);
 
 impl From<store::StoreError> for RequestError {
     fn from(error: store::StoreError) -> Self {

@@ -3,9 +3,8 @@
 
 use std::io::ErrorKind;
 
-use algorithms::{BASE_CHANNEL, ModelDescriptor};
 use api::config::StoreSection;
-use api::job::{Channel, JobError};
+use api::job::{BASE_CHANNEL, Channel, JobError};
 use api::records::ModelRecord;
 use api::resources::JobCapacity;
 use api::schema::{AlgorithmSchema, Engine, HyperparameterValue};
@@ -16,15 +15,15 @@ use store::keys::MODEL_DESCRIPTOR;
 use store::{Store, StoreKey};
 
 use crate::error::{RequestError, Result};
-use crate::library;
+use crate::{NativeAlgorithms, library};
 
 /// A smaller shard size is most likely a number whose unit was forgotten.
 const MIN_SHARD_BYTES: u64 = 1000;
 /// The hyperparameter that names the token with which a language model's texts end.
 const END_TOKEN: &str = "end_token";
 
-/// The model that a job starts from: the URI of its files, and its descriptor.
-pub type BaseModel = (String, ModelDescriptor);
+/// The model that a job starts from: the URI of its files, and the content of its `model.json`.
+pub type BaseModel = (String, Vec<u8>);
 
 /// Converts a job file's parse error to a user-facing error.
 pub fn explain_parse_error(error: JobError) -> RequestError {
@@ -36,8 +35,8 @@ pub fn explain_parse_error(error: JobError) -> RequestError {
 
 /// Returns whether [`resolve`] can use the base model in the job file's `[model]` section. Library
 /// algorithms reject that section.
-pub fn accepts_base_model(spec: &JobSpec) -> Result<bool> {
-    Ok(library::schema_for_job(spec)?.engine != Engine::Library)
+pub fn accepts_base_model(native: &dyn NativeAlgorithms, spec: &JobSpec) -> Result<bool> {
+    Ok(library::schema_for_job(native, spec)?.engine != Engine::Library)
 }
 
 /// Loads a model version as a job's base model. `store_uri` is the store's URI as the hosts see it.
@@ -60,12 +59,16 @@ pub async fn load_base_model(
     let json = Store::open(store_config, &store_config.uri)?
         .get(&format!("{key}/{MODEL_DESCRIPTOR}"))
         .await?;
-    Ok((format!("{}/{key}", store_uri.trim_end_matches('/')), store::parse_descriptor(&json)?))
+    Ok((format!("{}/{key}", store_uri.trim_end_matches('/')), json.to_vec()))
 }
 
 /// Fills in the defaults. `base` is `None` if the job has no base model or it is already resolved.
-pub fn resolve(spec: &mut JobSpec, base: Option<BaseModel>) -> Result<()> {
-    let schema = library::schema_for_job(spec)?;
+pub fn resolve(
+    native: &dyn NativeAlgorithms,
+    spec: &mut JobSpec,
+    base: Option<BaseModel>,
+) -> Result<()> {
+    let schema = library::schema_for_job(native, spec)?;
     if schema.engine == Engine::Library {
         return Ok(spec.resolve(&schema)?);
     }
@@ -78,9 +81,8 @@ pub fn resolve(spec: &mut JobSpec, base: Option<BaseModel>) -> Result<()> {
         spec.hyperparameters.remove(name);
     }
 
-    if let Some((uri, descriptor)) = base {
-        algorithms::find_algorithm(&spec.algorithm)?
-            .inherit_hyperparameters(&descriptor, &mut spec.hyperparameters)?;
+    if let Some((uri, descriptor_json)) = base {
+        native.inherit_hyperparameters(spec, &descriptor_json)?;
         spec.channels.insert(BASE_CHANNEL.into(), Channel::new(uri));
     }
 
@@ -137,7 +139,11 @@ fn add_configured_end_token(spec: &mut JobSpec) -> Result<()> {
 }
 
 /// Applies `--set` to a job that is being resumed, and validates the result.
-pub fn apply_resume_overrides(job: &JobSpec, overrides: &[String]) -> Result<JobSpec> {
+pub fn apply_resume_overrides(
+    native: &dyn NativeAlgorithms,
+    job: &JobSpec,
+    overrides: &[String],
+) -> Result<JobSpec> {
     let mut spec = job.with_overrides(overrides).map_err(|mut error| {
         // A resumed job cannot change `[batch]`.
         if let JobError::TooFewLanes { alternative, .. } = &mut error {
@@ -148,10 +154,10 @@ pub fn apply_resume_overrides(job: &JobSpec, overrides: &[String]) -> Result<Job
 
     if spec.output.requests_shards() {
         // Validate `[output]` on a copy, so that the job keeps its hyperparameters.
-        resolve(&mut spec.clone(), None)?;
+        resolve(native, &mut spec.clone(), None)?;
     }
 
-    let schema = library::schema_for_job(&spec)?;
+    let schema = library::schema_for_job(native, &spec)?;
     ignored::job::refresh(&mut spec, &schema, &[]);
     Ok(spec)
 }
@@ -186,14 +192,13 @@ fn check_mixture_names(spec: &JobSpec, schema: &AlgorithmSchema) -> Result<()> {
     Ok(())
 }
 
-/// Returns whether [`plan_and_validate`] needs to know the cluster's hardware for this job.
-pub fn depends_on_capacity(spec: &JobSpec) -> bool {
-    planner::plan_depends_on_hosts(spec) || planner::has_unset_gpu_settings(spec)
-}
-
 /// Returns the hardware for [`plan_and_validate`]. Asks the cluster only if the job depends on it.
-pub async fn capacity_for(client: &ClusterClient, spec: &JobSpec) -> Result<JobCapacity> {
-    match depends_on_capacity(spec) {
+pub async fn capacity_for(
+    native: &dyn NativeAlgorithms,
+    client: &ClusterClient,
+    spec: &JobSpec,
+) -> Result<JobCapacity> {
+    match native.depends_on_capacity(spec) {
         true => Ok(client.job_capacity().await?),
         false => Ok(JobCapacity::default()),
     }
@@ -202,17 +207,20 @@ pub async fn capacity_for(client: &ClusterClient, spec: &JobSpec) -> Result<JobC
 /// Chooses a resolved job's device, batch split and parallelism for `capacity`, and validates the
 /// job. Returns notes for the user about the choices that were made. The job's origin gets the
 /// settings that have no effect.
-pub fn plan_and_validate(spec: &mut JobSpec, capacity: &JobCapacity) -> Result<Vec<String>> {
+pub fn plan_and_validate(
+    native: &dyn NativeAlgorithms,
+    spec: &mut JobSpec,
+    capacity: &JobCapacity,
+) -> Result<Vec<String>> {
     let mut notes = Vec::new();
     let written_plan = spec.parallel.clone();
-    let schema = library::schema_for_job(spec)?;
+    let schema = library::schema_for_job(native, spec)?;
     ignored::job::refresh(spec, &schema, &[]);
 
     if let Some(library) = library::for_job(spec) {
         library.build_command(spec).map_err(RequestError::usage)?;
     } else {
-        notes.extend(planner::choose_gpu_settings(spec, capacity));
-        notes.extend(planner::resolve_auto_plan(spec, &capacity.hosts)?);
+        notes.extend(native.plan(spec, capacity)?);
         notes.extend(spec.batch.chosen_lanes_note());
         let replaced = ignored::job::replaced_by_plan(&written_plan, &spec.parallel);
         spec.origin.ignored_settings.extend(replaced);

@@ -8,10 +8,12 @@ mod error;
 pub mod job;
 pub mod library;
 pub mod monitor;
+mod native;
 pub mod options;
 pub mod rerun;
 pub mod search;
 pub mod training;
 
 pub use error::{RequestError, Result};
+pub use native::NativeAlgorithms;
 pub use sagemaker::catalogue;

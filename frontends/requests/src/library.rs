@@ -10,29 +10,25 @@ use api::{JobSpec, WorkloadSpec};
 use python::LibraryAlgorithm;
 use serde_json::json;
 
+use crate::NativeAlgorithms;
 use crate::error::{RequestError, Result};
 
 /// Returns all algorithm schemas, sorted by name. If two share a name, the native one comes first.
-pub fn all_schemas() -> Vec<AlgorithmSchema> {
-    let mut combined = algorithms::algorithm_schemas();
+pub fn all_schemas(native: &dyn NativeAlgorithms) -> Vec<AlgorithmSchema> {
+    let mut combined = native.schemas();
     combined.extend(python::libraries().iter().map(|library| library.schema.clone()));
     combined.sort_by(|a, b| a.name.cmp(&b.name));
     combined
 }
 
 /// Returns the schemas with this name, or an error if there are none.
-pub fn schemas_named(name: &str) -> Result<Vec<AlgorithmSchema>> {
+pub fn schemas_named(native: &dyn NativeAlgorithms, name: &str) -> Result<Vec<AlgorithmSchema>> {
     let (matches, others): (Vec<_>, Vec<_>) =
-        all_schemas().into_iter().partition(|it| it.name == name);
+        all_schemas(native).into_iter().partition(|it| it.name == name);
     if matches.is_empty() {
         let mut names = Vec::from_iter(others.iter().map(|it| it.name.as_str()));
         names.dedup();
-        return Err(algorithms::AlgorithmError::Unknown(unknown_name_message(
-            "algorithm",
-            name,
-            &names,
-        ))
-        .into());
+        return Err(RequestError::usage(unknown_name_message("algorithm", name, &names)));
     }
     Ok(matches)
 }
@@ -49,9 +45,11 @@ pub fn algorithm_name(spec: &WorkloadSpec) -> Option<String> {
 }
 
 /// Returns the schema that applies to a job.
-pub fn schema_for_job(job: &JobSpec) -> Result<AlgorithmSchema> {
-    for_job(job)
-        .map_or_else(|| Ok(schemas_named(&job.algorithm)?.remove(0)), |it| Ok(it.schema.clone()))
+pub fn schema_for_job(native: &dyn NativeAlgorithms, job: &JobSpec) -> Result<AlgorithmSchema> {
+    match for_job(job) {
+        Some(library) => Ok(library.schema.clone()),
+        None => Ok(schemas_named(native, &job.algorithm)?.remove(0)),
+    }
 }
 
 /// Converts a job to the spec that the cluster runs.

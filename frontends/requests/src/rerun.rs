@@ -7,9 +7,8 @@ mod source;
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use algorithms::BASE_CHANNEL;
 use api::config::StoreSection;
-use api::job::UnsetSettings;
+use api::job::{BASE_CHANNEL, UnsetSettings};
 use api::provenance::{Origin, OriginalRun};
 use api::records::JobStatus;
 use api::schema::HyperparameterValue;

@@ -3,7 +3,7 @@
 use api::document::unknown_name_message;
 use api::ignored::{IgnoredSetting, IgnoredSettingsChange};
 use api::protocol::command::ApplyRequest;
-use api::schema::{AlgorithmSchema, Engine, MetricDirection};
+use api::schema::{AlgorithmSchema, Engine, Hyperparameter, HyperparameterKind, MetricDirection};
 use api::space::SearchSpace;
 use api::spec::command::CommandSpec;
 use api::{JobSpec, WorkloadSpec};
@@ -14,7 +14,7 @@ use coordinator_core::kinds::tuning::{
 use python::SEED_VARIABLE;
 
 use crate::error::{RequestError, Result};
-use crate::library;
+use crate::{NativeAlgorithms, library};
 
 const DEFAULT_TRIALS: u32 = 20;
 /// The objective used if the user specifies none.
@@ -24,13 +24,14 @@ pub const DEFAULT_OBJECTIVE: &str = "validation:loss";
 /// definition's trial template. `workload` is the spec that the cluster runs for `job`. Returns a
 /// note for the user if the ranges change what was chosen for the job.
 pub fn set_trial_template(
+    native: &dyn NativeAlgorithms,
     spec: &mut TuningSpec,
     index: usize,
     job: &JobSpec,
     mut workload: WorkloadSpec,
 ) -> Result<Option<String>> {
     let definition = &spec.definitions[index];
-    let schema = library::schema_for_job(job)?;
+    let schema = library::schema_for_job(native, job)?;
     check_objective(spec, definition, job, &schema).map_err(RequestError::usage)?;
     check_ranges(&definition.space, job, &schema).map_err(RequestError::usage)?;
 
@@ -45,7 +46,7 @@ pub fn set_trial_template(
     }
 
     let note = match &mut workload {
-        WorkloadSpec::Job(job) => planner::allow_varied_keys(job, &searched),
+        WorkloadSpec::Job(job) => native.allow_varied_keys(job, &searched),
         _ => None,
     };
 
@@ -82,6 +83,36 @@ pub fn default_trials(spec: &TuningSpec) -> Result<u32> {
         points => Err(RequestError::usage(format!(
             "the grid has {points} combinations, expected at most {MAX_TRIALS}: list fewer values, or set --trials"
         ))),
+    }
+}
+
+/// Suggests a range around the job's `value`, or else around the default. The schema's range covers
+/// all legal values, most of which are useless.
+pub fn suggest_range(parameter: &Hyperparameter, value: Option<&str>) -> String {
+    let default = parameter.default.to_string();
+    let value = value.unwrap_or(&default).parse::<f64>().ok();
+    let bounds = |factor: f64, fallback: [f64; 2], min: f64, max: f64| {
+        let bounds = value.filter(|it| *it > 0.0).map_or(fallback, |it| [it / factor, it * factor]);
+        // Round to two significant digits, and clamp to the legal range.
+        bounds.map(|it| format!("{it:.1e}").parse().unwrap_or(it).max(min).min(max))
+    };
+
+    match &parameter.kind {
+        HyperparameterKind::Bool => "true,false".into(),
+        HyperparameterKind::Choice { options } => options.join(","),
+        HyperparameterKind::Integer { min, max } => {
+            let [low, high] = bounds(2.0, [1.0, 10.0], *min as f64, *max as f64);
+            format!("int:{}..{}", low.ceil(), high.floor())
+        }
+        HyperparameterKind::Float { min, max, log: true } => {
+            let [low, high] = bounds(10.0, [1e-4, 0.1], *min, *max);
+            format!("log:{low}..{high}")
+        }
+        HyperparameterKind::Float { min, max, .. } => {
+            let [low, high] = bounds(2.0, [0.0, 1.0], *min, *max);
+            format!("{low}..{high}")
+        }
+        HyperparameterKind::Text => String::new(),
     }
 }
 

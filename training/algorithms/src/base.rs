@@ -33,8 +33,6 @@ use crate::weights::{
     BlockRead, SINGLE_FILE, TensorHeader, TensorLocation, matrix_shape, read_header, shards,
 };
 
-/// The input channel for the base model: a folder with the weights and `model.json`.
-pub const BASE_CHANNEL: &str = "model";
 /// The approximate size of the blocks that threads read and decode, small enough for their caches.
 const MIN_BLOCK_ELEMENTS: usize = 1 << 20;
 /// Neighbouring blocks both fetch the window between them, so a block spans several.

@@ -38,7 +38,7 @@ mod transformer;
 mod weights;
 
 pub use algorithm::{Algorithm, ExternalNetwork, NetworkProblem, Predictor, TrainingTask};
-pub use base::{BASE_CHANNEL, BaseModel};
+pub use base::BaseModel;
 pub use block::{
     Block, CPU_TARGETS_PER_CHUNK, ForwardContext, Init, Loss, Model, ParamSpec, Sharding,
 };

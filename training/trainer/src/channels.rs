@@ -12,9 +12,10 @@ mod task_queue;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use algorithms::{AlgorithmError, BASE_CHANNEL, TrainingTask};
+use algorithms::{AlgorithmError, TrainingTask};
 use api::JobSpec;
 use api::config::StoreSection;
+use api::job::BASE_CHANNEL;
 use checkpoint::SaveError;
 use data::{
     Channel, DataError, LocalChannels, MEGATRON_HINT, StreamedFiles, holds_only_image_archives,

@@ -4,6 +4,7 @@
 
 use std::collections::BTreeMap;
 
+use api::job::BASE_CHANNEL;
 use api::records::{JobStatus, KIND_MODEL, RecordRef};
 use api::spec::buckets::SAVED_OUTPUT;
 use api::spec::command::CommandSpec;
@@ -16,8 +17,6 @@ use sha2::{Digest, Sha256};
 pub const INPUTS_FIELD: &str = "inputs";
 /// The index field that holds a record's outputs.
 pub const OUTPUTS_FIELD: &str = "outputs";
-/// The channel (named data input) that holds a job's base model.
-const BASE_CHANNEL: &str = "model";
 
 /// One end of a link.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -6,12 +6,13 @@ use python::LibraryAlgorithm;
 use super::library;
 use crate::args::{AlgorithmsArgs, GlobalArgs};
 use crate::error::Result;
+use crate::native_algorithms::LinkedAlgorithms;
 use crate::output;
 
 /// Lists all algorithms, or describes one.
 pub fn show_algorithms(global: &GlobalArgs, args: &AlgorithmsArgs) -> Result<()> {
     if args.markdown {
-        output::print_line(&render_markdown(&library::all_schemas()));
+        output::print_line(&render_markdown(&library::all_schemas(&LinkedAlgorithms)));
         return Ok(());
     }
 
@@ -19,13 +20,13 @@ pub fn show_algorithms(global: &GlobalArgs, args: &AlgorithmsArgs) -> Result<()>
         let format_row =
             |schema: &AlgorithmSchema| vec![schema.name.clone(), schema.description.clone()];
         let header = ["name", "description"];
-        let mut schemas = library::all_schemas();
+        let mut schemas = library::all_schemas(&LinkedAlgorithms);
         schemas.dedup_by(|second, first| second.name == first.name);
         output::print_list(global, &schemas, &header, format_row, "no algorithms");
         return Ok(());
     };
 
-    let schemas = library::schemas_named(name)?;
+    let schemas = library::schemas_named(&LinkedAlgorithms, name)?;
     if global.json {
         output::print_json(&schemas[0]);
         return Ok(());

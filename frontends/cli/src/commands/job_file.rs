@@ -7,12 +7,13 @@ use api::JobSpec;
 use api::ignored::IgnoredSetting;
 use api::job::UnsetSettings;
 use api::resources::JobCapacity;
-use requests::job;
+use requests::{NativeAlgorithms, job};
 
 use super::check::requirements;
 use super::{data, models, plan};
 use crate::args::{GlobalArgs, JobFileArgs};
 use crate::error::{CliError, Result};
+use crate::native_algorithms::LinkedAlgorithms;
 use crate::output;
 
 /// Data up to this size is checked before a job is submitted, which takes well under a second.
@@ -87,12 +88,12 @@ pub(super) fn print_notes(notes: impl IntoIterator<Item = String>) {
 
 /// Chooses the job's device and how it is split across its ranks, and prints the choices.
 async fn plan_job(global: &GlobalArgs, spec: JobSpec) -> Result<JobSpec> {
-    let capacity = match job::depends_on_capacity(&spec) {
+    let capacity = match LinkedAlgorithms.depends_on_capacity(&spec) {
         true => plan::hosts::find_capacity(global).await?,
         false => JobCapacity::default(),
     };
     let mut planned = spec.clone();
-    let mut notes = job::plan_and_validate(&mut planned, &capacity)?;
+    let mut notes = job::plan_and_validate(&LinkedAlgorithms, &mut planned, &capacity)?;
 
     // A host may have a GPU, but not NVIDIA's libraries.
     if global.is_local
@@ -100,7 +101,7 @@ async fn plan_job(global: &GlobalArgs, spec: JobSpec) -> Result<JobSpec> {
         && let Some(problem) = requirements::find_gpu_problem(&planned).await
     {
         planned = spec;
-        notes = job::plan_and_validate(&mut planned, &JobCapacity::default())?;
+        notes = job::plan_and_validate(&LinkedAlgorithms, &mut planned, &JobCapacity::default())?;
         notes.push(format!("the job runs on the CPU: {problem}"));
     }
 
@@ -144,7 +145,7 @@ pub async fn resolve_job(global: &GlobalArgs, file: &JobFileArgs) -> Result<JobS
 
 /// Applies `--set` to a job that is being resumed, and warns about a value that has no effect.
 pub(super) fn apply_resume_overrides(old_spec: &JobSpec, overrides: &[String]) -> Result<JobSpec> {
-    let mut spec = job::apply_resume_overrides(old_spec, overrides)?;
+    let mut spec = job::apply_resume_overrides(&LinkedAlgorithms, old_spec, overrides)?;
     warn_if_sharded_is_ignored(&mut spec, None, overrides);
     crate::retired::warn_about_ignored(&spec.origin.ignored_settings);
     Ok(spec)
@@ -173,12 +174,12 @@ pub(super) async fn apply_defaults(
     spec: &mut JobSpec,
     folder: Option<&Path>,
 ) -> Result<()> {
-    let uses_base_model = job::accepts_base_model(spec)?;
+    let uses_base_model = job::accepts_base_model(&LinkedAlgorithms, spec)?;
     let base = match spec.model.as_mut().zip(folder).filter(|_| uses_base_model) {
         Some((model, folder)) => Some(models::resolve_base_model(global, folder, model).await?),
         None => None,
     };
-    Ok(job::resolve(spec, base)?)
+    Ok(job::resolve(&LinkedAlgorithms, spec, base)?)
 }
 
 /// Returns a callback that shows a progress bar while text is packed into tokens. The bar stays

@@ -25,6 +25,7 @@ use crate::commands::{cost, library, record_lookup, results, runs};
 use crate::context::connect;
 use crate::error::{ErrorContext, Result};
 use crate::follow::{follow_job_unless_ended, format_failure, format_status, job_outcome};
+use crate::native_algorithms::LinkedAlgorithms;
 use crate::output;
 use crate::reader::RecordReader;
 
@@ -248,7 +249,7 @@ pub async fn show(global: &GlobalArgs, name: &str) -> Result<()> {
 
 /// Returns the settings of a neural network's job on which the result's bits depend.
 fn numeric_settings(spec: &api::JobSpec) -> Vec<(&'static str, String)> {
-    let schema = requests::library::schema_for_job(spec);
+    let schema = requests::library::schema_for_job(&LinkedAlgorithms, spec);
     if !schema.is_ok_and(|schema| schema.engine == api::schema::Engine::Network) {
         return Vec::new();
     }

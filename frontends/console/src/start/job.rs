@@ -21,9 +21,9 @@ use coordinator_core::kinds::{Kind, workload};
 use coordinator_core::permissions::{self, AccessRequest};
 use maud::{Html, html};
 use python::LibraryAlgorithm;
-use requests::library;
 use requests::options::name_with_random_suffix;
 use requests::rerun::{self, RerunRequest};
+use requests::{NativeAlgorithms, library};
 
 use super::inputs::{self, FormInput, HYPERPARAMETER_PREFIX, render_grid};
 use super::search::SearchInputs;
@@ -128,7 +128,7 @@ impl JobForm {
             );
         };
 
-        let mut schemas = library::schemas_named(name)?;
+        let mut schemas = library::schemas_named(context.options.native_algorithms, name)?;
         // A built-in and a library algorithm can share a name. The library algorithm comes last.
         let schema =
             schemas.swap_remove(if query.get("library").is_some() { schemas.len() - 1 } else { 0 });
@@ -188,7 +188,7 @@ impl JobForm {
                 workload::command_parameters(command),
             ),
             WorkloadSpec::Job(job) => {
-                let schema = library::schema_for_job(job)?;
+                let schema = library::schema_for_job(context.options.native_algorithms, job)?;
                 channel_inputs = inputs::channel_inputs(&schema, &job.channel_uris());
                 settings = inputs::job_setting_inputs(&schema, Some(job));
                 let values =
@@ -432,8 +432,9 @@ impl JobForm {
             }
         };
 
+        let name = super::required_name(form, "name")?;
         let (apply, note) =
-            search.build_request(form, super::required_name(form, "name")?, &job, workload)?;
+            search.build_request(context.options.native_algorithms, form, name, &job, workload)?;
         warnings.extend(note);
         if !warnings.is_empty() && !is_warned {
             return Ok(Err(warnings));
@@ -513,7 +514,8 @@ async fn resolve_defaults(
     job: &mut JobSpec,
     needs_model_lookup: bool,
 ) -> Result<()> {
-    let accepts_base_model = requests::job::accepts_base_model(job)?;
+    let native = context.options.native_algorithms;
+    let accepts_base_model = requests::job::accepts_base_model(native, job)?;
     let mut base_model = None;
     if let Some(section) = job.model.as_mut().filter(|_| accepts_base_model && needs_model_lookup) {
         if model::parse_name(&section.from).is_err() {
@@ -535,15 +537,16 @@ async fn resolve_defaults(
         );
         section.from = version.id;
     }
-    Ok(requests::job::resolve(job, base_model)?)
+    Ok(requests::job::resolve(native, job, base_model)?)
 }
 
 async fn finalize_job(
     context: &RequestContext,
     mut job: JobSpec,
 ) -> Result<(WorkloadSpec, Vec<String>)> {
-    let capacity = requests::job::capacity_for(&context.client, &job).await?;
-    let notes = requests::job::plan_and_validate(&mut job, &capacity)?;
+    let native = context.options.native_algorithms;
+    let capacity = requests::job::capacity_for(native, &context.client, &job).await?;
+    let notes = requests::job::plan_and_validate(native, &mut job, &capacity)?;
     for (name, channel) in &job.channels {
         super::check_path_exists(context, &format!("channel `{name}`"), &channel.uri)?;
     }
@@ -551,9 +554,9 @@ async fn finalize_job(
 }
 
 /// Renders the first page, on which the user picks a starting point.
-fn algorithm_picker(form_type: &str) -> Page {
+fn algorithm_picker(native: &dyn NativeAlgorithms, form_type: &str) -> Page {
     let path = format!("/new/{form_type}");
-    let schemas = library::all_schemas();
+    let schemas = library::all_schemas(native);
     let link = |schema: &AlgorithmSchema| {
         let is_pretrained_variant = schema.engine == Engine::Library
             && schemas.iter().filter(|it| it.name == schema.name).count() > 1;
@@ -588,9 +591,10 @@ pub(crate) async fn show_form(
     context: RequestContext,
     Path(form_type): Path<String>,
 ) -> Result<Page> {
+    let native = context.options.native_algorithms;
     let job_form = JobForm::open(context, &form_type).await?;
     Ok(job_form.map_or_else(
-        || algorithm_picker(&form_type),
+        || algorithm_picker(native, &form_type),
         |job_form| job_form.render_page(&job_form.initial_values(), None, &[]),
     ))
 }

@@ -3,12 +3,13 @@
 use std::collections::BTreeMap;
 
 use api::protocol::command::{ApplyRequest, Precondition};
-use api::schema::{AlgorithmSchema, Hyperparameter, HyperparameterKind};
+use api::schema::{AlgorithmSchema, Hyperparameter};
 use api::space::SearchSpace;
 use api::{JobSpec, Name, WorkloadSpec};
 use coordinator_core::kinds::tuning::{self, TrialDefinition, TrialTemplate, TuningSpec};
 use maud::{Html, html};
-use requests::search::DEFAULT_OBJECTIVE;
+use requests::NativeAlgorithms;
+use requests::search::{DEFAULT_OBJECTIVE, suggest_range};
 
 use super::inputs::{FormInput, render_grid};
 use crate::context::FormFields;
@@ -54,11 +55,8 @@ impl SearchInputs {
         let tunable_parameters =
             schema.hyperparameters.iter().filter(|it| it.tunable && !it.ignored);
         let ranges = tunable_parameters.map(|parameter| {
-            let value = values
-                .get(&parameter.name)
-                .cloned()
-                .unwrap_or_else(|| parameter.default.to_string());
-            (parameter.clone(), suggest_range(&parameter.kind, value.parse().ok()))
+            let value = values.get(&parameter.name).map(String::as_str);
+            (parameter.clone(), suggest_range(parameter, value))
         });
 
         let mut metrics = Vec::from_iter(schema.metrics.iter().map(|it| it.name.as_str()));
@@ -137,6 +135,7 @@ impl SearchInputs {
     /// `job`. Also returns a note if the ranges change what was chosen for the job.
     pub(super) fn build_request(
         &self,
+        native: &dyn NativeAlgorithms,
         form: &FormFields,
         name: Name,
         job: &JobSpec,
@@ -155,7 +154,7 @@ impl SearchInputs {
 
         // The first setting is the objective.
         let objective = form.get("objective").unwrap_or(&self.settings[0].default).to_owned();
-        let metric = requests::library::schema_for_job(job)?
+        let metric = requests::library::schema_for_job(native, job)?
             .metrics
             .into_iter()
             .find(|it| it.name == objective);
@@ -176,7 +175,7 @@ impl SearchInputs {
         };
 
         // 0 is the index of the only trial definition.
-        let note = requests::search::set_trial_template(&mut spec, 0, job, workload)?;
+        let note = requests::search::set_trial_template(native, &mut spec, 0, job, workload)?;
         tuning::validate_spec(&spec).map_err(PageError::invalid)?;
         let request = ApplyRequest {
             expected: Precondition::Absent,
@@ -186,76 +185,67 @@ impl SearchInputs {
     }
 }
 
-/// Suggests a range around `value`. The schema's range covers all legal values, most of which are
-/// useless.
-fn suggest_range(kind: &HyperparameterKind, value: Option<f64>) -> String {
-    let bounds = |factor: f64, fallback: [f64; 2], min: f64, max: f64| {
-        let bounds = value.filter(|it| *it > 0.0).map_or(fallback, |it| [it / factor, it * factor]);
-        // Round to two significant digits, and clamp to the legal range.
-        bounds.map(|it| format!("{it:.1e}").parse().unwrap_or(it).max(min).min(max))
-    };
-
-    match kind {
-        HyperparameterKind::Bool => "true,false".into(),
-        HyperparameterKind::Choice { options } => options.join(","),
-        HyperparameterKind::Integer { min, max } => {
-            let [low, high] = bounds(2.0, [1.0, 10.0], *min as f64, *max as f64);
-            format!("int:{}..{}", low.ceil(), high.floor())
-        }
-        HyperparameterKind::Float { min, max, log: true } => {
-            let [low, high] = bounds(10.0, [1e-4, 0.1], *min, *max);
-            format!("log:{low}..{high}")
-        }
-        HyperparameterKind::Float { min, max, .. } => {
-            let [low, high] = bounds(2.0, [0.0, 1.0], *min, *max);
-            format!("{low}..{high}")
-        }
-        HyperparameterKind::Text => String::new(),
-    }
-}
-
 #[cfg(test)]
 mod tests {
-    use api::space::ParameterRange;
+    use api::resources::JobCapacity;
+    use api::schema::{Engine, MetricDirection, channel, integer, metric};
 
     use super::*;
 
+    /// One algorithm, whose plan changes with every searched key.
+    struct MockAlgorithms;
+
+    impl NativeAlgorithms for MockAlgorithms {
+        fn schemas(&self) -> Vec<AlgorithmSchema> {
+            vec![AlgorithmSchema {
+                name: "mock".into(),
+                description: String::new(),
+                hyperparameters: vec![integer("layers", 2, (1, 8), "")],
+                channels: vec![channel("validation", &["text/plain"], "")],
+                metrics: vec![metric(DEFAULT_OBJECTIVE, MetricDirection::Minimize, "")],
+                request_types: Vec::new(),
+                engine: Engine::Network,
+            }]
+        }
+
+        fn inherit_hyperparameters(&self, _: &mut JobSpec, _: &[u8]) -> requests::Result<()> {
+            Ok(())
+        }
+
+        fn depends_on_capacity(&self, _: &JobSpec) -> bool {
+            false
+        }
+
+        fn plan(&self, _: &mut JobSpec, _: &JobCapacity) -> requests::Result<Vec<String>> {
+            Ok(Vec::new())
+        }
+
+        fn allow_varied_keys(&self, _: &mut JobSpec, varied: &[&str]) -> Option<String> {
+            Some(format!("planned for any {}", varied.join(", ")))
+        }
+    }
+
     #[test]
-    fn a_search_reports_the_gpu_settings_that_it_changes() {
-        let text = "name = 'a'\nalgorithm = 'transformer'\nresources.device = 'cuda'\n\
-                    stop.max_steps = 1\nchannels.train.uri = 'file://x'\n\
+    fn the_form_returns_the_planners_note() {
+        let text = "name = 'a'\nalgorithm = 'mock'\nstop.max_steps = 1\n\
                     channels.validation.uri = 'file://y'";
         let mut job = JobSpec::parse(text, "job.toml", "/".as_ref(), &[]).expect("valid");
-        requests::job::resolve(&mut job, None).expect("valid");
-        let capacity = api::resources::JobCapacity::default();
-        requests::job::plan_and_validate(&mut job, &capacity).expect("valid");
+        requests::job::resolve(&MockAlgorithms, &mut job, None).expect("valid");
 
-        let schema = requests::library::schema_for_job(&job).expect("known");
+        let schema = requests::library::schema_for_job(&MockAlgorithms, &job).expect("known");
         let inputs = SearchInputs::new(&schema, &BTreeMap::new(), &BTreeMap::new());
         let form = FormFields(vec![
             (SEARCHED_FIELD.to_owned(), "layers".to_owned()),
             (format!("{RANGE_PREFIX}layers"), "int:1..4".to_owned()),
         ]);
 
-        let result = inputs.build_request(&form, job.name.clone(), &job, job.clone().into());
-        let note = result.expect("valid").1.expect("a note");
-        assert!(note.starts_with("chose batch.lanes = 8"), "{note}");
-    }
-
-    #[test]
-    fn suggested_ranges_are_within_schema_limits() {
-        for schema in requests::library::all_schemas() {
-            for (parameter, range) in
-                SearchInputs::new(&schema, &BTreeMap::new(), &BTreeMap::new()).ranges
-            {
-                let (min, max) = match parameter.kind {
-                    HyperparameterKind::Integer { min, max } => (min as f64, max as f64),
-                    HyperparameterKind::Float { min, max, .. } => (min, max),
-                    _ => continue,
-                };
-                let is_inside = matches!(range.parse(), Ok(ParameterRange::Numbers(it)) if min <= it.min && it.max <= max);
-                assert!(is_inside, "{} of {}: {range}", parameter.name, schema.name);
-            }
-        }
+        let result = inputs.build_request(
+            &MockAlgorithms,
+            &form,
+            job.name.clone(),
+            &job,
+            job.clone().into(),
+        );
+        assert_eq!(result.expect("valid").1.as_deref(), Some("planned for any layers"));
     }
 }

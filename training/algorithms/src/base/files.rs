@@ -8,10 +8,10 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
+use api_job::job::BASE_CHANNEL;
 use api_job::weight_index::is_shard_name;
 use data::{DataError, PendingRead, StreamedFiles, finish_read};
 
-use super::BASE_CHANNEL;
 use crate::error::AlgorithmError;
 
 /// The unit of verification, and of local reads. Stored checksums depend on it.

@@ -62,6 +62,7 @@ mod tests {
     use std::collections::BTreeMap;
     use std::ops::Range;
 
+    use api_job::job::BASE_CHANNEL;
     use api_job::schema::HyperparameterValue;
     use burn::tensor::{Device, Int, Tensor};
     use data::{BlockInput, LocalChannels, Microbatch, SequencePacking};
@@ -70,7 +71,6 @@ mod tests {
 
     use super::*;
     use crate::algorithm::{Algorithm, NetworkProblem, TrainingTask};
-    use crate::base::BASE_CHANNEL;
     use crate::descriptor::ModelDescriptor;
     use crate::testing::{
         check_on_gpu, compute_gradients, forward_output, perturbed_params, resolved_job,

@@ -39,11 +39,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use api_job::JobSpec;
+use api_job::job::BASE_CHANNEL;
 use api_job::schema::{AlgorithmSchema, HyperparameterValue};
 use ops::Device;
 
 use crate::algorithm::{Algorithm, NetworkProblem, Predictor, TrainingTask};
-use crate::base::{BASE_CHANNEL, BaseModel};
+use crate::base::BaseModel;
 use crate::block::Model;
 use crate::descriptor::ModelDescriptor;
 use crate::error::AlgorithmError;

@@ -1,9 +1,9 @@
 //! Defines the transformer's hyperparameter schema and parses a job's hyperparameters.
 
 use api_job::JobSpec;
+use api_job::job::BASE_CHANNEL;
 use api_job::schema::{AlgorithmSchema, ChannelSchema};
 
-use crate::base::BASE_CHANNEL;
 use crate::descriptor::ModelDescriptor;
 use crate::error::AlgorithmError;
 use crate::schema::{

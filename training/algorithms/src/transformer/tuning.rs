@@ -122,9 +122,10 @@ fn architecture_hyperparameters(
 
 #[cfg(test)]
 mod tests {
+    use api_job::job::BASE_CHANNEL;
+
     use super::*;
     use crate::algorithm::Algorithm;
-    use crate::base::BASE_CHANNEL;
     use crate::parameters::ParamTable;
     use crate::testing::{perturbed_params, resolved_job, to_weight_file};
     use crate::transformer::Transformer;

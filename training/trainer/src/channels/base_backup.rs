@@ -11,8 +11,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use algorithms::BASE_CHANNEL;
 use api::JobSpec;
+use api::job::BASE_CHANNEL;
 use data::{DataError, PendingRead, StreamedFiles, finish_read};
 use store::keys::MODEL_WEIGHTS;
 use tokio::sync::oneshot;

@@ -20,6 +20,7 @@ use coordinator_core::kinds::RecordOf;
 use coordinator_core::kinds::logged_model::LoggedModel;
 use coordinator_core::kinds::model::{self, Model, ModelState};
 use coordinator_core::kinds::model_group::name_from_title;
+use requests::job::BaseModel;
 use sagemaker::BucketBackend;
 use serve::{DESCRIPTOR_FILE, ModelFiles};
 use store::{FileTree, Store};
@@ -618,7 +619,7 @@ pub(in crate::commands) async fn resolve_base_model(
     global: &GlobalArgs,
     folder: &Path,
     model: &mut ModelSection,
-) -> Result<(String, ModelDescriptor)> {
+) -> Result<BaseModel> {
     let mut path = folder.join(&model.from);
     let hub_uri = HubUri::parse(&model.from)?;
     let is_hub_model = hub_uri.is_some();
@@ -637,7 +638,7 @@ pub(in crate::commands) async fn resolve_base_model(
         let json = std::fs::read(path.join(DESCRIPTOR_FILE));
         let json =
             json.or_usage(format!("model.from = `{}` has no {DESCRIPTOR_FILE}", model.from))?;
-        return Ok((format!("file://{}", path.display()), serve::read_descriptor(&json)?));
+        return Ok((format!("file://{}", path.display()), json));
     }
 
     if !is_hub_model && model::parse_name(&model.from).is_err() {

@@ -4,8 +4,7 @@
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 
-use algorithms::BASE_CHANNEL;
-use api::job::{Channel, ModelSection};
+use api::job::{BASE_CHANNEL, Channel, ModelSection};
 use api::{ExitClass, JobSpec, ModelId, Name};
 use client::models::ResolvedModel;
 use coordinator_core::kinds::model;

@@ -24,6 +24,7 @@ use crate::commands::check::requirements;
 use crate::commands::{job_file, library, run};
 use crate::context::ClusterAccess;
 use crate::error::{CliError, ErrorContext, Result};
+use crate::native_algorithms::LinkedAlgorithms;
 
 /// The options of a command, and its secrets.
 pub type RunOptions = (RunArgs, Vec<(String, Secret)>);
@@ -94,6 +95,7 @@ impl SearchPlan {
         for (index, (_, job)) in sources.iter().enumerate() {
             let Some(job) = job else { continue };
             let note = requests::search::set_trial_template(
+                &LinkedAlgorithms,
                 &mut spec,
                 index,
                 job,
