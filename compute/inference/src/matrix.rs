@@ -3,6 +3,18 @@
 //! A matrix is stored in *panels* of 16 outputs, with one output per SIMD lane. Each output is
 //! therefore a single sum over the inputs in a fixed order, and is bit-identical for any batch,
 //! thread count and instruction set.
+//!
+//! Training has its own product (`compute/ops/src/matmul.rs`). The two have only the multiply-add
+//! step of a register tile in common, and neither can replace the other:
+//!
+//! - Training adds up partial sums of 384 terms, and its bits depend on that. Here, one sum covers
+//!   all inputs, so a task can stream whole panels from memory.
+//! - Training packs f32 operands for each product, in panels of up to 64 columns. Here, the
+//!   weights are memory-mapped in their stored layout, and f16 and bf16 are widened in registers.
+//! - A training tile always has 6 rows. Decoding one token has a single row, and reads four panels
+//!   at once to use the memory bandwidth.
+//! - On a CPU without fused multiply-add, training rounds twice. Here, it is emulated, so that all
+//!   CPUs give the same result.
 
 mod error;
 mod floats;

@@ -3,7 +3,8 @@
 //! A region is one call of `ThreadPool::run`. The calling thread participates, and each thread
 //! claims one task at a time. A region finishes as soon as its tasks do, so it does not wait for
 //! idle threads that are asleep or descheduled. Computing a token takes many regions. Threads spin
-//! between them, and sleep when there is no work.
+//! between them, and sleep when there is no work. Training uses rayon instead, because its loops
+//! are nested, and this pool runs a nested region on one thread.
 //!
 //! Every atomic access is sequentially consistent, which also suffices on Arm. A thread that claims
 //! a task sees the region's inputs, and the caller sees all outputs once no task is unfinished.

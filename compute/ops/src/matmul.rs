@@ -11,6 +11,8 @@
 //! After [`enable_bf16`], both matrices are always packed and rounded to bf16. Each f32 slot then
 //! holds two elements that are adjacent along the inner dimension. Some CPUs multiply and add such
 //! a pair in one instruction.
+//!
+//! Serving has its own product. `compute/inference/src/matrix.rs` lists the differences.
 
 #[cfg(target_arch = "x86_64")]
 mod amx;
