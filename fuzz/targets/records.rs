@@ -93,14 +93,11 @@ use std::borrow::Cow;
 use std::path::Path;
 
 use cohort_fuzz::items;
-use parquet::record::Field;
 use table_reader::excerpt;
-use table_reader::parquet::field_to_f32 as parquet_number;
 
 use self::channel::Channel;
 use self::data_modules::*;
 use self::error::DataError;
-use self::field_to_string as parquet_text;
 use self::files::range_reader::RangeReader;
 use self::files::source::has_extension;
 use self::files::streamed::{StreamedFiles, finish_read};
@@ -114,7 +111,6 @@ items!(
     "fn is_index_column",
     "fn canonical_label"
 );
-items!("training/data/src/rows/parquet.rs", "fn field_to_string");
 items!("training/data/src/images/idx.rs", "fn parse_idx");
 
 const RECORDIO_MAGIC: [u8; 4] = 0xced7_230a_u32.to_le_bytes();

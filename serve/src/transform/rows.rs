@@ -35,7 +35,8 @@ fn read_sample(
     options: &ReadOptions,
 ) -> Result<Table, String> {
     // Parquet's schema suffices, and its first rows would cost a page of every column.
-    let is_parquet = source.open().is_ok_and(|(_, magic, _)| magic.starts_with(b"PAR1\x15"));
+    let is_parquet =
+        source.open().is_ok_and(|(_, magic, _)| table_reader::parquet::has_signature(&magic));
     let options = ReadOptions {
         header_names: names,
         limit: Some(if is_parquet { 0 } else { SAMPLE_ROWS }),

@@ -56,7 +56,6 @@ pub use json::{OrderedObject as JsonObject, is_json};
 pub use layout::{Column, ColumnType, INPUTS_FILE, ModelInputs, TableLayout};
 pub use number::parse_number;
 pub use options::{RaggedRows, ReadOptions};
-pub use parquet_bytes::SharedFile;
 pub use parquet_file::{ColumnBatch as ParquetCells, ColumnCursor as ParquetColumn, ParquetFile};
 pub use part::{Cell, ColumnSource, RowBlock, TablePart};
 pub use rows::{ReadSummary, Row};

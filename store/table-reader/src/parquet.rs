@@ -1,4 +1,5 @@
-//! Converts a Parquet file's cells to CSV text, and reads its declared column types.
+//! Converts a Parquet file's cells to CSV text, numbers, strings or JSON, and reads its declared
+//! column types.
 
 use std::fmt::Write;
 use std::io::Read;
@@ -7,6 +8,7 @@ use jiff::Timestamp;
 use jiff::tz::{Offset, TimeZone};
 use parquet::basic::{ConvertedType, LogicalType, Type as Physical};
 use parquet::record::Field;
+use serde_json::Value;
 
 use crate::date::ParsedDate;
 use crate::layout::{Column, ColumnType};
@@ -18,6 +20,12 @@ use crate::source::{CsvBuffer, TableSource, push_quoted, read_error};
 
 /// The approximate size of a block, including its numeric columns.
 const BLOCK_BYTES: usize = 1 << 20;
+
+/// Returns whether a file's first bytes are those of Parquet: `PAR1`, and the start of a page header
+/// or footer. Text may start with `PAR1` too.
+pub fn has_signature(prefix: &[u8]) -> bool {
+    prefix.starts_with(b"PAR1\x15")
+}
 
 /// Formats the error message for a damaged file.
 pub fn corruption_message(error: impl std::fmt::Display) -> String {
@@ -147,6 +155,43 @@ pub fn field_to_f64(field: Field) -> f64 {
     }
 }
 
+/// Converts a field to a string, which is empty for a missing value.
+pub fn field_to_string(field: Field) -> String {
+    match field {
+        Field::Null => String::new(),
+        Field::Str(text) => text,
+        Field::Bytes(bytes) => String::from_utf8(bytes.data().to_vec()).unwrap_or_default(),
+        Field::TimeMillis(_)
+        | Field::TimeMicros(_)
+        | Field::TimestampMillis(_)
+        | Field::TimestampMicros(_) => {
+            // Format as ISO 8601, omitting the time zone and a zero fraction.
+            let text = field.to_string().replace(" +00:00", "").replace(' ', "T");
+            text.trim_end_matches("000").trim_end_matches('.').to_owned()
+        }
+        other => other.to_string(),
+    }
+}
+
+/// Converts a field to JSON. NaN becomes null, and an infinity becomes a string.
+pub fn field_to_json(field: Field) -> Value {
+    match field {
+        Field::Null => Value::Null,
+        Field::Bool(value) => value.into(),
+        Field::Long(value) => value.into(),
+        Field::Int(value) => value.into(),
+        Field::Byte(_) | Field::Short(_) | Field::UByte(_) | Field::UShort(_) => {
+            (field_to_f32(field) as i64).into()
+        }
+        Field::UInt(value) => value.into(),
+        Field::ULong(value) => value.into(),
+        Field::Double(value) if !value.is_infinite() => value.into(),
+        Field::Float(value) if !value.is_infinite() => f64::from(value).into(),
+        Field::Float16(_) | Field::Decimal(_) => f64::from(field_to_f32(field)).into(),
+        other => field_to_string(other).into(),
+    }
+}
+
 /// Opens a file and reads its metadata.
 pub fn open(source: &TableSource) -> Result<ParquetFile, String> {
     let file = open_all_row_groups(source)?;
@@ -164,7 +209,8 @@ fn open_all_row_groups(source: &TableSource) -> Result<ParquetFile, String> {
             return ParquetFile::new(SourceChunks(source.clone())).map_err(corruption_message);
         }
     }
-    ParquetFile::new(source.to_seekable_file().map_err(read_error)?).map_err(corruption_message)
+    ParquetFile::from_file(source.to_seekable_file().map_err(read_error)?)
+        .map_err(corruption_message)
 }
 
 /// Appends the cell of the row at `cursor`, and advances the cursor to the next row.

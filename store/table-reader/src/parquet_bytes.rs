@@ -40,13 +40,7 @@ impl<R: ChunkReader<T: Send + 'static>> ChunkReader for BoxingChunkReader<R> {
 
 /// A local file whose columns can be read on several threads. With a plain [`File`], all readers
 /// would share one position.
-pub struct SharedFile(Arc<File>);
-
-impl From<File> for SharedFile {
-    fn from(file: File) -> Self {
-        Self(Arc::new(file))
-    }
-}
+pub(crate) struct SharedFile(pub(crate) Arc<File>);
 
 impl Length for SharedFile {
     fn len(&self) -> u64 {

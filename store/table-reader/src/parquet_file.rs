@@ -3,6 +3,7 @@
 //! The `parquet` crate's record reader is avoided because it copies every column name for every
 //! row.
 
+use std::fs::File;
 use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -19,7 +20,7 @@ use parquet::record::Field;
 use parquet::schema::types::{ColumnDescPtr, ColumnDescriptor, Type};
 
 use crate::parquet::field_to_f32;
-use crate::parquet_bytes::{BoxingChunkReader, DynChunkReader};
+use crate::parquet_bytes::{BoxingChunkReader, DynChunkReader, SharedFile};
 use crate::parquet_depth::{MAX_DEPTH, is_too_deep};
 use crate::parquet_pages::CheckedPageReader;
 
@@ -54,6 +55,11 @@ impl ParquetFile {
             .map_err(|_| ParquetError::General("its metadata is corrupt".into()))??;
         let rows = 0..u64::try_from(metadata.file_metadata().num_rows()).unwrap_or(0);
         Ok(Self { file: Arc::new(file), metadata, range_index: None, rows, first_group_start: 0 })
+    }
+
+    /// Reads the footer of a local file, whose columns can then be read on several threads.
+    pub fn from_file(file: File) -> Result<Self> {
+        Self::new(SharedFile(Arc::new(file)))
     }
 
     /// Returns the first row of each row group, followed by the end of the last.
@@ -107,26 +113,36 @@ impl ParquetFile {
         Self { range_index: find_index(), ..self }
     }
 
-    fn metadata_value(&self, key: &str) -> Option<&str> {
+    /// Returns the value of a key in the footer's metadata.
+    pub fn metadata_value(&self, key: &str) -> Option<&str> {
         let pairs = self.metadata.file_metadata().key_value_metadata()?;
         pairs.iter().find(|pair| pair.key == key)?.value.as_deref()
     }
 
+    /// Returns the names of the stored top-level columns.
+    pub fn column_names(&self) -> Vec<&str> {
+        let fields = self.metadata.file_metadata().schema().get_fields();
+        fields.iter().map(|field| field.name()).collect()
+    }
+
+    /// Returns the indices of the leaf columns of each stored top-level column. A struct has one
+    /// leaf per member.
+    pub fn leaves_by_column(&self) -> Vec<Vec<usize>> {
+        let schema = self.metadata.file_metadata().schema_descr();
+        let mut leaves = vec![Vec::new(); schema.root_schema().get_fields().len()];
+        for leaf in 0..schema.num_columns() {
+            leaves[schema.get_column_root_idx(leaf)].push(leaf);
+        }
+        leaves
+    }
+
     /// Returns each top-level column's name and reader. Structs have no reader.
     pub fn columns(&self) -> Vec<(&str, Option<ColumnCursor<'_>>)> {
-        let schema = self.metadata.file_metadata().schema_descr();
-        let fields = schema.root_schema().get_fields();
-        let mut leaf_indices = vec![Vec::new(); fields.len()];
-        (0..schema.num_columns())
-            .for_each(|leaf| leaf_indices[schema.get_column_root_idx(leaf)].push(leaf));
-
         let single_leaf_reader = |leaf_indices: Vec<usize>| {
             (leaf_indices.len() == 1).then(|| self.column(leaf_indices[0]))
         };
-        let stored_columns = fields
-            .iter()
-            .zip(leaf_indices)
-            .map(|(field, leaf_indices)| (field.name(), single_leaf_reader(leaf_indices)));
+        let readers = self.leaves_by_column().into_iter().map(single_leaf_reader);
+        let stored_columns = self.column_names().into_iter().zip(readers);
         let range_index = self.range_index.iter().map(|(descriptor, (start, step))| {
             let first_value = start.wrapping_add(step.wrapping_mul(self.first_group_start as i64));
             (

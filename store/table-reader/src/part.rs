@@ -247,7 +247,7 @@ impl TablePart {
         self.content_offset = (!is_compressed && bom_encoding == UTF_8).then_some(bom_bytes as u64);
 
         let converted = match prefix[..] {
-            [b'P', b'A', b'R', b'1', 0x15, ..] => {
+            _ if parquet::has_signature(&prefix) => {
                 let text;
                 (self.declared_columns, text, self.is_fully_converted) =
                     parquet::convert_to_csv(&self.open_parquet()?, limit)?;

@@ -249,7 +249,8 @@ fn handle_request(
         return Ok(json!({"row_starts": starts, "data_start": data_start}).to_string());
     }
 
-    let is_parquet = |it: &TableSource| it.open().is_ok_and(|it| it.1.starts_with(b"PAR1"));
+    let is_parquet =
+        |it: &TableSource| it.open().is_ok_and(|it| crate::parquet::has_signature(&it.1));
     let sampled_table = (request.can_read_parquet && sources.iter().all(is_parquet))
         .then(|| Table::open_sampled(sources.clone(), &options).ok());
     let direct_table = sampled_table

@@ -44,9 +44,7 @@ pub use images::{
 pub use manifest::{ManifestError, ManifestLine, ManifestReader};
 pub use mixture::{JobDatasets, MixedSource, indices_within};
 pub use rows::columns::{LABEL_COLUMN_NAMES, canonical_label, is_index_column};
-pub use rows::parquet::field_to_string as parquet_text;
 pub use rows::parquet_records::for_each_parquet_record;
-pub use table_reader::parquet::field_to_f32 as parquet_number;
 pub use text::DOCUMENT_SEPARATOR;
 pub use text::conversation::{Conversation, Message, MessagesError, is_blank, read_messages};
 pub use text::crates::{find_crate_sources, read_crate_names};

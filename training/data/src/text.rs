@@ -637,7 +637,7 @@ mod tests {
         let intact_file = write("text", vec![Some("one")]);
         for (content, message) in [
             (without_text_column.as_slice(), "has no column `text`"),
-            (&intact_file[..intact_file.len() - 9], "not a complete Parquet file"),
+            (&intact_file[..intact_file.len() - 9], "cannot be read as Parquet"),
         ] {
             let error = read_texts(&TestFolder::with_files(&[("a.parquet", content)]), "")
                 .2

@@ -212,8 +212,10 @@ fn read_vectors(
 
 /// Detects a binary format from a file's first bytes.
 pub(crate) fn detect_binary_format(prefix: &[u8]) -> Option<Format> {
-    let signatures = [(&b"PAR1\x15"[..], Format::Parquet), (&recordio::MAGIC, Format::RecordIo)];
-    signatures.into_iter().find(|(magic, _)| prefix.starts_with(magic)).map(|(_, format)| format)
+    if table_reader::parquet::has_signature(prefix) {
+        return Some(Format::Parquet);
+    }
+    prefix.starts_with(&recordio::MAGIC).then_some(Format::RecordIo)
 }
 
 /// Returns whether a file's first bytes look like RecordIO or libsvm.

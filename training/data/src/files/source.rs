@@ -150,7 +150,7 @@ impl<'a> DataSource<'a> {
 
     /// Returns whether the file starts with Parquet's magic bytes.
     pub fn is_parquet(&self) -> bool {
-        self.open().is_ok_and(|(file, _)| file.buffer().starts_with(b"PAR1\x15"))
+        self.open().is_ok_and(|(file, _)| table_reader::parquet::has_signature(file.buffer()))
     }
 
     /// Reads and decompresses the whole file, failing if it exceeds `limit` bytes. Memory use

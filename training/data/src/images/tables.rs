@@ -36,7 +36,7 @@ impl TableFormat {
             .unwrap_or(&leading_bytes)
             .trim_ascii_start();
         match text {
-            [b'P', b'A', b'R', b'1', ..] => Ok(Self::Parquet),
+            _ if table_reader::parquet::has_signature(&leading_bytes) => Ok(Self::Parquet),
             [b'{', ..] => Ok(Self::JsonLines),
             [b'[', ..] => Err(file.malformed(
                 "is one JSON list: write an object per line (pandas: `to_json(PATH, \

@@ -9,11 +9,11 @@ use std::ops::Range;
 
 use parquet::basic::{ConvertedType, Type};
 use parquet::errors::ParquetError;
-use parquet::file::metadata::KeyValue;
 use parquet::record::Field;
 use parquet::schema::types::SchemaDescriptor;
 use rayon::prelude::*;
-use table_reader::{ParquetCells, ParquetColumn as ColumnCursor, ParquetFile, SharedFile};
+use table_reader::parquet::{corruption_message, field_to_string};
+use table_reader::{ParquetCells, ParquetColumn as ColumnCursor, ParquetFile};
 
 use crate::error::DataError;
 use crate::files::source::DataSource;
@@ -47,14 +47,9 @@ struct LabelledTable<'a> {
 
 impl<'a> LabelledTable<'a> {
     fn new(source: &'a DataSource<'a>, file: &'a ParquetFile) -> Result<Self, DataError> {
-        let schema = file.metadata.file_metadata().schema_descr();
-        let names: Vec<&str> = schema.root_schema().get_fields().iter().map(|f| f.name()).collect();
+        let names = file.column_names();
         let columns = ImageColumns::from_header(&names).map_err(|m| source.malformed(m))?;
-
-        let mut leaves_by_field = vec![Vec::new(); names.len()];
-        (0..schema.num_columns())
-            .for_each(|index| leaves_by_field[schema.get_column_root_idx(index)].push(index));
-        Ok(Self { source, file, names, columns, leaves_by_field })
+        Ok(Self { source, file, names, columns, leaves_by_field: file.leaves_by_column() })
     }
 
     fn open_column(&self, index: usize) -> Result<ColumnCursor<'a>, DataError> {
@@ -73,8 +68,7 @@ impl<'a> LabelledTable<'a> {
             return Err(self.source.malformed(problem));
         }
 
-        let metadata = self.file.metadata.file_metadata().key_value_metadata();
-        Ok(LabelColumn { column, classes: class_names(metadata.map_or(&[], Vec::as_slice), name) })
+        Ok(LabelColumn { column, classes: class_names(self.file, name) })
     }
 
     fn open_encoded_images(&self) -> Result<Option<ColumnCursor<'a>>, DataError> {
@@ -108,8 +102,7 @@ pub(crate) fn read(
     encoded_images: &mut Vec<EncodedImage>,
     findings: &mut ChannelFindings,
 ) -> Result<(), DataError> {
-    let file = File::open(source.path).map_err(|e| source.unreadable(e))?;
-    let file = ParquetFile::new(SharedFile::from(file)).map_err(|e| parquet_error(source, &e))?;
+    let file = open_parquet(source)?;
     let table = LabelledTable::new(source, &file)?;
     if file.metadata.file_metadata().num_rows() == 0 {
         findings.record_skipped_file("holds no rows", source.path.display().to_string());
@@ -155,14 +148,18 @@ pub(crate) fn read(
     Ok(())
 }
 
+pub(super) fn open_parquet(source: &DataSource<'_>) -> Result<ParquetFile, DataError> {
+    let file = File::open(source.path).map_err(|e| source.unreadable(e))?;
+    ParquetFile::from_file(file).map_err(|e| parquet_error(source, &e))
+}
+
 pub(crate) fn parquet_error(source: &DataSource<'_>, error: &ParquetError) -> DataError {
-    source.malformed(table_reader::parquet::corruption_message(error))
+    source.malformed(corruption_message(error))
 }
 
 /// Reads the class names that Hugging Face's `datasets` stores in the file's metadata.
-fn class_names(metadata: &[KeyValue], label: &str) -> Vec<String> {
-    let entry = metadata.iter().find(|pair| pair.key == "huggingface");
-    let document = entry.and_then(|pair| pair.value.as_deref()).unwrap_or("null");
+fn class_names(file: &ParquetFile, label: &str) -> Vec<String> {
+    let document = file.metadata_value("huggingface").unwrap_or("null");
     let document: serde_json::Value = serde_json::from_str(document).unwrap_or_default();
     let names = &document["info"]["features"][label]["names"];
     serde_json::from_value(names.clone()).unwrap_or_default()
@@ -453,22 +450,4 @@ fn list_lengths(repetition_levels: &[i16], depth: usize) -> Result<Vec<usize>, S
         }
     }
     Ok(lengths)
-}
-
-/// Converts a field to a string, which is empty for a missing value.
-pub fn field_to_string(field: Field) -> String {
-    match field {
-        Field::Null => String::new(),
-        Field::Str(text) => text,
-        Field::Bytes(bytes) => String::from_utf8(bytes.data().to_vec()).unwrap_or_default(),
-        Field::TimeMillis(_)
-        | Field::TimeMicros(_)
-        | Field::TimestampMillis(_)
-        | Field::TimestampMicros(_) => {
-            // Format as ISO 8601, omitting the time zone and a zero fraction.
-            let text = field.to_string().replace(" +00:00", "").replace(' ', "T");
-            text.trim_end_matches("000").trim_end_matches('.').to_owned()
-        }
-        other => other.to_string(),
-    }
 }

@@ -1,16 +1,13 @@
 //! The rows of a Parquet file as JSON objects, for readers that also take JSON lines.
 
-use std::fs::File;
-
 use parquet::record::Field;
 use serde_json::{Map, Value};
-use table_reader::ParquetFile;
-use table_reader::parquet::field_to_f32;
+use table_reader::parquet::{field_to_json, write_cell};
 
 use crate::error::DataError;
 use crate::files::source::DataSource;
 use crate::images::labels::excerpt;
-use crate::rows::parquet::{field_to_string, parquet_error};
+use crate::rows::parquet::{open_parquet, parquet_error};
 
 /// Calls `on_record` for every row. NaN becomes null, and timestamps become strings with their time
 /// zone offset. A list becomes null if it is missing or empty, or its only value is missing.
@@ -21,8 +18,7 @@ pub fn for_each_parquet_record(
     source: &DataSource<'_>,
     mut on_record: impl FnMut(Map<String, Value>) -> Result<(), DataError>,
 ) -> Result<(), DataError> {
-    let file = File::open(source.path).map_err(|e| source.unreadable(e))?;
-    let file = ParquetFile::new(file).map_err(|e| parquet_error(source, &e))?;
+    let file = open_parquet(source)?;
     let mut columns = file.columns();
     let zones = columns.iter().map(|(name, _)| file.time_zone(name));
     let zones =
@@ -38,7 +34,7 @@ pub fn for_each_parquet_record(
             let convert = |field| match field {
                 Field::TimestampMillis(_) | Field::TimestampMicros(_) => {
                     let mut text = String::new();
-                    table_reader::parquet::write_cell(&field, zone.as_ref(), &mut text);
+                    write_cell(&field, zone.as_ref(), &mut text);
                     text.into()
                 }
                 field => field_to_json(field),
@@ -83,24 +79,6 @@ fn build_nested_list(
             build_nested_list(item_values, item, level + 1, depth)
         })
         .collect()
-}
-
-pub(crate) fn field_to_json(field: Field) -> Value {
-    match field {
-        Field::Null => Value::Null,
-        Field::Bool(value) => value.into(),
-        Field::Long(value) => value.into(),
-        Field::Int(value) => value.into(),
-        Field::Byte(_) | Field::Short(_) | Field::UByte(_) | Field::UShort(_) => {
-            (field_to_f32(field) as i64).into()
-        }
-        Field::UInt(value) => value.into(),
-        Field::ULong(value) => value.into(),
-        Field::Double(value) if !value.is_infinite() => value.into(),
-        Field::Float(value) if !value.is_infinite() => f64::from(value).into(),
-        Field::Float16(_) | Field::Decimal(_) => f64::from(field_to_f32(field)).into(),
-        other => field_to_string(other).into(),
-    }
 }
 
 #[cfg(test)]

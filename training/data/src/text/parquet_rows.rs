@@ -7,9 +7,8 @@ use parquet::basic::{ConvertedType, Repetition};
 use parquet::errors::ParquetError;
 use parquet::schema::types::{Type, TypePtr};
 use serde_json::Value;
+use table_reader::parquet::field_to_json;
 use table_reader::{ParquetColumn, ParquetFile};
-
-use crate::rows::parquet_records::field_to_json;
 
 /// A value of a leaf column, after the depth of the list that it continues. 0 starts a row.
 type LeafValue = (i16, Value);
@@ -26,16 +25,15 @@ pub(super) struct ParquetRows<'a> {
 impl<'a> ParquetRows<'a> {
     /// Selects those of `names` that the file has.
     pub(super) fn new(file: &'a ParquetFile, names: &[&str]) -> Self {
-        let schema = file.metadata.file_metadata().schema_descr();
-        let all_fields = schema.root_schema().get_fields();
-        let is_selected = |field: &TypePtr| names.contains(&field.name());
-
-        let leaves = (0..schema.num_columns())
-            .filter(|leaf| is_selected(&all_fields[schema.get_column_root_idx(*leaf)]))
-            .map(|leaf| file.column(leaf))
-            .collect();
-        let mut fields = all_fields.to_vec();
-        fields.retain(is_selected);
+        let all_fields = file.metadata.file_metadata().schema().get_fields();
+        let mut fields = Vec::new();
+        let mut leaves = Vec::new();
+        for (field, field_leaves) in all_fields.iter().zip(file.leaves_by_column()) {
+            if names.contains(&field.name()) {
+                fields.push(field.clone());
+                leaves.extend(field_leaves.into_iter().map(|leaf| file.column(leaf)));
+            }
+        }
         Self { fields, leaves }
     }
 
@@ -154,7 +152,7 @@ mod tests {
     #[test]
     fn lists_of_structs_become_json() {
         let folder = TestFolder::with_files(&[("a", &conversations())]);
-        let file = ParquetFile::new(std::fs::File::open(folder.path("a")).unwrap()).unwrap();
+        let file = ParquetFile::from_file(std::fs::File::open(folder.path("a")).unwrap()).unwrap();
         let mut rows = ParquetRows::new(&file, &["messages"]);
 
         let expected = [

@@ -8,6 +8,7 @@ use parquet::basic::ConvertedType;
 use parquet::record::Field;
 use rayon::prelude::*;
 use table_reader::ParquetFile;
+use table_reader::parquet::corruption_message;
 
 use crate::error::DataError;
 use crate::findings::ChannelFindings;
@@ -30,13 +31,8 @@ const ROW_COLUMNS: [&str; 14] = [
 ];
 
 fn open_parquet(path: &Path) -> Result<ParquetFile, String> {
-    let file = File::open(path).map_err(|e| corruption_message(&e))?;
-    ParquetFile::new(file).map_err(|e| corruption_message(&e))
-}
-
-fn column_names(file: &ParquetFile) -> Vec<&str> {
-    let fields = file.metadata.file_metadata().schema_descr().root_schema().get_fields();
-    fields.iter().map(|field| field.name()).collect()
+    let file = File::open(path).map_err(corruption_message)?;
+    ParquetFile::from_file(file).map_err(corruption_message)
 }
 
 /// Returns the position of the text among the leaf columns, and its name.
@@ -55,7 +51,7 @@ fn find_text_column<'a>(
     });
 
     column.ok_or_else(|| {
-        let mut found = column_names(file);
+        let mut found = file.column_names();
         found.truncate(8);
         format!(
             "has no column `{}` of strings (found `{:.200}`): {TEXT_COLUMN_HINT}, or \
@@ -64,10 +60,6 @@ fn find_text_column<'a>(
             found.join("`, `")
         )
     })
-}
-
-pub(super) fn corruption_message(error: &dyn std::fmt::Display) -> String {
-    format!("not a complete Parquet file: {error}")
 }
 
 /// Reads the documents in one row-based file.
@@ -140,7 +132,7 @@ impl TextRowReader<'_> {
         file: &ParquetFile,
         batch_rows: usize,
     ) -> Result<bool, DataError> {
-        let has_structure = column_names(file).into_iter().any(|name| {
+        let has_structure = file.column_names().into_iter().any(|name| {
             CONVERSATION_KEYS.contains(&name) || ["completion", "input_ids"].contains(&name)
         });
         if !has_structure || self.layout.trusts_names() || self.layout.text_column.is_some() {
@@ -151,7 +143,7 @@ impl TextRowReader<'_> {
         let mut rows = match reader.read(batch_rows) {
             Ok(rows) if rows.is_empty() => return Ok(true),
             Ok(rows) => rows,
-            Err(error) => return self.reject_file(&corruption_message(&error)),
+            Err(error) => return self.reject_file(&corruption_message(error)),
         };
         let row_format = match RowFormat::detect(rows.iter().map(String::as_str), self.layout) {
             Ok(None | Some(RowFormat::Text(_))) => return self.read_text_column(file, batch_rows),
@@ -167,7 +159,7 @@ impl TextRowReader<'_> {
             first_number += rows.len() as u64;
             rows = match reader.read(batch_rows) {
                 Ok(rows) => rows,
-                Err(error) => return self.reject_file(&corruption_message(&error)),
+                Err(error) => return self.reject_file(&corruption_message(error)),
             };
         }
         Ok(true)
@@ -182,7 +174,7 @@ impl TextRowReader<'_> {
         if self.layout.tuning.is_none() || self.layout.text_column.is_some() {
             return;
         }
-        let mut names = column_names(file);
+        let mut names = file.column_names();
         names.retain(|name| !used_names.contains(name) && may_be_training_data(name));
         for name in names.into_iter().take(MAX_KEY_WARNINGS) {
             let message = format!("the column `{name:.80}` is not used, so it is not trained on");
@@ -209,7 +201,7 @@ impl TextRowReader<'_> {
                 _ => None,
             });
             let Ok(texts) = texts.map_err(|e| {
-                self.findings.record_unusable_file(&corruption_message(&e), self.file_name)
+                self.findings.record_unusable_file(&corruption_message(e), self.file_name)
             }) else {
                 return Ok(false);
             };

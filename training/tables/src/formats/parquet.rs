@@ -1,8 +1,8 @@
 //! Reads Parquet files whose features are a single list column, optionally with a label column.
 
-use data::{is_index_column, parquet_number};
+use data::is_index_column;
 use parquet::record::Field;
-use table_reader::parquet::{corruption_message, open};
+use table_reader::parquet::{corruption_message, field_to_f32, field_to_string, open};
 use table_reader::{ParquetFile, TableSource};
 
 use crate::chunk::ChunkBuilder;
@@ -46,9 +46,9 @@ pub(super) fn read(
     let mut columns = file.columns();
     let mut labels = label.and_then(|index| columns[index].1.take());
     let mut vector_reader = columns[vector_column].1.take().expect("a column of lists");
-    let parse_value = |field: Field| match parquet_number(field.clone()) {
+    let parse_value = |field: Field| match field_to_f32(field.clone()) {
         number if number.is_finite() => Ok(number + 0.0),
-        _ => Err(data::parquet_text(field)),
+        _ => Err(field_to_string(field)),
     };
 
     collector.position_unit = "row";
@@ -59,7 +59,7 @@ pub(super) fn read(
             return Ok(());
         }
 
-        let labels = labels.as_mut().map(|column| column.read(batch_rows, data::parquet_text));
+        let labels = labels.as_mut().map(|column| column.read(batch_rows, field_to_string));
         let labels =
             labels.transpose().map_err(corruption_message)?.map(|it| it.values).unwrap_or_default();
 

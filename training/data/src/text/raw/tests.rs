@@ -178,7 +178,11 @@ fn errors_name_the_bad_file() {
     let lines = json_lines(&texts(0));
     let cases: [(&str, Vec<u8>, &str); 8] = [
         ("b.jsonl.gz", gzip(&lines)[..70].into(), "`b.jsonl.gz`: cannot be read"),
-        ("b.parquet", parquet_file(&texts(0))[..700].into(), "`b.parquet`: not a complete Parquet"),
+        (
+            "b.parquet",
+            parquet_file(&texts(0))[..700].into(),
+            "`b.parquet`: cannot be read as Parquet",
+        ),
         ("b.jsonl", lines[..lines.len() - 5].into(), "b.jsonl (from byte "),
         ("b.jsonl", vec![0; 500], "`b.jsonl`: not text"),
         ("b.json", json!(texts(0)).to_string().into(), "`b.json`: its first line is not a row"),

@@ -5,6 +5,7 @@ use std::ops::Range;
 use std::path::Path;
 
 use encoding_rs::{Encoding, UTF_8};
+use table_reader::parquet::{corruption_message, has_signature};
 use table_reader::{DecodedContent, ParquetFile, TableSource, Utf8Reader, decode_as};
 
 use super::blocks::Boundary;
@@ -24,7 +25,7 @@ use crate::text::loss_masking::FineTuningOptions;
 use crate::text::pack::TokenWriter;
 use crate::text::packer::DocumentPacker;
 use crate::text::shards::has_shard_signature;
-use crate::text::text_rows::{TextRowReader, corruption_message};
+use crate::text::text_rows::TextRowReader;
 use crate::text::{FORMAT_DETECTION_ROWS, TextFile};
 
 /// This many leading bytes decide a large file's encoding and row format.
@@ -159,9 +160,7 @@ impl<W: Write> SliceTokenizer<'_, '_, W> {
 
     fn read(&mut self, mut reader: RangeReader) -> Result<(), FileError> {
         // Athena and Redshift write Parquet files without an extension.
-        if has_extension(&self.file.path, &["parquet"])
-            || reader.fill_buf()?.starts_with(b"PAR1\x15")
-        {
+        if has_extension(&self.file.path, &["parquet"]) || has_signature(reader.fill_buf()?) {
             return self.read_parquet();
         }
 
@@ -344,7 +343,7 @@ impl<W: Write> SliceTokenizer<'_, '_, W> {
         let parquet = match ParquetFile::new(chunks) {
             Ok(parquet) => parquet,
             Err(_) if !self.is_first() => return Ok(()),
-            Err(error) => return Err(FileError::Unusable(corruption_message(&error))),
+            Err(error) => return Err(FileError::Unusable(corruption_message(error))),
         };
 
         // A slice takes the same share of the row groups as of the bytes.
