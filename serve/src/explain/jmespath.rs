@@ -1,192 +1,80 @@
 //! Evaluates [JMESPath](https://jmespath.org/specification.html) expressions, with which SageMaker
 //! selects the records to explain and finds features and scores in JSON.
 
-mod functions;
-mod parser;
-
-use std::cmp::Ordering;
-
+use jmespath::ast::Ast;
 use serde_json::Value;
 
 /// SageMaker's limit. It also bounds the parser's recursion, and how much a result can grow.
 const MAX_CHARS: usize = 64;
+/// The library adds the step to an `i32` position, and panics if that overflows.
+const MAX_SLICE_STEP: u32 = 1 << 30;
+/// The functions that take an `&expression` argument.
+const HIGHER_ORDER_FUNCTIONS: [&str; 4] = ["map", "max_by", "min_by", "sort_by"];
 
 /// A parsed expression.
 #[derive(Clone, Debug)]
-pub(crate) struct Expression(Node);
-
-#[derive(Clone, Debug)]
-enum Node {
-    Current,
-    Literal(Value),
-    Field(String),
-    Index(i64),
-    /// The start, stop and step.
-    Slice([Option<i64>; 3]),
-    /// The values of an object, as a list.
-    Values,
-    Flatten,
-    Filter(Box<Node>),
-    /// Applies the second node to the result of the first.
-    Pipe(Box<Node>, Box<Node>),
-    /// Applies the second node to each item of the first, and drops nulls.
-    Project(Box<Node>, Box<Node>),
-    List(Vec<Node>),
-    Object(Vec<(String, Node)>),
-    Not(Box<Node>),
-    And(Box<Node>, Box<Node>),
-    Or(Box<Node>, Box<Node>),
-    Compare(&'static str, Box<Node>, Box<Node>),
-    Call(String, Vec<Node>),
-    /// An argument that the function evaluates itself, written `&expression`.
-    Reference(Box<Node>),
-}
+pub(crate) struct Expression(jmespath::Expression<'static>);
 
 impl Expression {
     pub(crate) fn parse(text: &str) -> Result<Self, String> {
         if text.chars().count() > MAX_CHARS {
             return Err(format!("it has more than {MAX_CHARS} characters"));
         }
-        parser::parse(text).map(Self)
+        let expression = jmespath::compile(text).map_err(|error| error.reason.to_string())?;
+        validate(expression.as_ast())?;
+        Ok(Self(expression))
     }
 
     pub(crate) fn search(&self, value: &Value) -> Result<Value, String> {
-        evaluate(&self.0, value)
+        let result = self.0.search(value).map_err(|error| error.reason.to_string())?;
+        serde_json::to_value(&*result).map_err(|error| error.to_string())
     }
 
     /// Returns whether this is the constant `false`.
     pub(crate) fn is_false(&self) -> bool {
-        matches!(self.0, Node::Literal(Value::Bool(false)))
+        matches!(self.0.as_ast(), Ast::Literal { value, .. } if value.as_boolean() == Some(false))
     }
 }
 
-fn evaluate(node: &Node, value: &Value) -> Result<Value, String> {
-    Ok(match (node, value) {
-        (Node::Current, _) => value.clone(),
-        (Node::Literal(literal), _) => literal.clone(),
-        (Node::Field(name), _) => value[name].clone(),
-        (Node::Pipe(first, second), _) => evaluate(second, &evaluate(first, value)?)?,
-        (Node::Project(list, each), _) => project(&evaluate(list, value)?, each)?,
-        (Node::Not(operand), _) => (!is_truthy(&evaluate(operand, value)?)).into(),
-        (Node::And(left, right) | Node::Or(left, right), _) => {
-            let left = evaluate(left, value)?;
-            let is_decided = is_truthy(&left) == matches!(node, Node::Or(..));
-            if is_decided { left } else { evaluate(right, value)? }
+/// Refuses expressions that the library parses, but that would fail or crash on evaluation.
+fn validate(node: &Ast) -> Result<(), String> {
+    match node {
+        // A reference that is passed around as a value can call itself and overflow the stack.
+        Ast::Expref { .. } => Err("`&` is only for an argument such as max_by's".into()),
+        Ast::Function { name, args, .. } => validate_call(name, args),
+        Ast::Slice { step, .. } if !(1..=MAX_SLICE_STEP).contains(&step.unsigned_abs()) => Err(
+            format!("a slice has the step {step}, expected 1 to {MAX_SLICE_STEP} or its negative"),
+        ),
+        Ast::And { lhs, rhs, .. }
+        | Ast::Comparison { lhs, rhs, .. }
+        | Ast::Condition { predicate: lhs, then: rhs, .. }
+        | Ast::Or { lhs, rhs, .. }
+        | Ast::Projection { lhs, rhs, .. }
+        | Ast::Subexpr { lhs, rhs, .. } => {
+            validate(lhs)?;
+            validate(rhs)
         }
-        (Node::Compare(operator, left, right), _) => {
-            compare(operator, &evaluate(left, value)?, &evaluate(right, value)?)
+        Ast::Flatten { node, .. } | Ast::Not { node, .. } | Ast::ObjectValues { node, .. } => {
+            validate(node)
         }
-        (Node::Call(name, arguments), _) => functions::call(name, arguments, value)?,
-        (Node::Reference(_), _) => {
-            return Err("`&` is only for an argument such as max_by's".into());
-        }
+        Ast::MultiList { elements, .. } => elements.iter().try_for_each(validate),
+        Ast::MultiHash { elements, .. } => elements.iter().try_for_each(|it| validate(&it.value)),
+        Ast::Field { .. }
+        | Ast::Identity { .. }
+        | Ast::Index { .. }
+        | Ast::Literal { .. }
+        | Ast::Slice { .. } => Ok(()),
+    }
+}
 
-        (_, Value::Null) => Value::Null,
-        (Node::List(nodes), _) => {
-            nodes.iter().map(|node| evaluate(node, value)).collect::<Result<_, _>>()?
-        }
-        (Node::Object(members), _) => {
-            let mut object = serde_json::Map::new();
-            for (name, node) in members {
-                object.insert(name.clone(), evaluate(node, value)?);
-            }
-            object.into()
-        }
-        (Node::Values, Value::Object(object)) => object.values().cloned().collect(),
-        (Node::Index(index), Value::Array(items)) => {
-            let position = if *index < 0 { index + items.len() as i64 } else { *index };
-            let item = usize::try_from(position).ok().and_then(|position| items.get(position));
-            item.cloned().unwrap_or_default()
-        }
-        (Node::Slice(bounds), Value::Array(items)) => slice(items, *bounds),
-        (Node::Flatten, Value::Array(items)) => {
-            let parts = items.iter().map(|item| match item {
-                Value::Array(inner) => inner.as_slice(),
-                other => std::slice::from_ref(other),
-            });
-            parts.flatten().cloned().collect()
-        }
-        (Node::Filter(condition), Value::Array(items)) => {
-            let mut matches = Vec::new();
-            for item in items {
-                if is_truthy(&evaluate(condition, item)?) {
-                    matches.push(item.clone());
-                }
-            }
-            matches.into()
-        }
-        _ => Value::Null,
+fn validate_call(name: &str, arguments: &[Ast]) -> Result<(), String> {
+    if jmespath::DEFAULT_RUNTIME.get_function(name).is_none() {
+        return Err(format!("there is no function {name}()"));
+    }
+    arguments.iter().try_for_each(|argument| match argument {
+        Ast::Expref { ast, .. } if HIGHER_ORDER_FUNCTIONS.contains(&name) => validate(ast),
+        _ => validate(argument),
     })
-}
-
-fn project(list: &Value, each: &Node) -> Result<Value, String> {
-    let Value::Array(items) = list else { return Ok(Value::Null) };
-    let results = items.iter().map(|item| evaluate(each, item));
-    results.filter(|result| !matches!(result, Ok(Value::Null))).collect()
-}
-
-/// Slices a list as Python does.
-fn slice(items: &[Value], [start, stop, step]: [Option<i64>; 3]) -> Value {
-    let length = items.len() as i64;
-    let step = step.unwrap_or(1);
-    let (first, last) = if step > 0 { (0, length) } else { (-1, length - 1) };
-    let resolve = |bound: i64| (if bound < 0 { bound + length } else { bound }).clamp(first, last);
-    let stride = step.unsigned_abs() as usize;
-    let item = |position: i64| items[position as usize].clone();
-
-    if step > 0 {
-        let range = start.map_or(first, resolve)..stop.map_or(last, resolve);
-        range.step_by(stride).map(item).collect()
-    } else {
-        let range = stop.map_or(first, resolve) + 1..=start.map_or(last, resolve);
-        range.rev().step_by(stride).map(item).collect()
-    }
-}
-
-fn is_truthy(value: &Value) -> bool {
-    match value {
-        Value::Null => false,
-        Value::Bool(flag) => *flag,
-        Value::Number(_) => true,
-        Value::String(text) => !text.is_empty(),
-        Value::Array(items) => !items.is_empty(),
-        Value::Object(members) => !members.is_empty(),
-    }
-}
-
-/// Unlike `==` on JSON values, this treats 1 and 1.0 as equal.
-fn is_equal(left: &Value, right: &Value) -> bool {
-    match (left, right) {
-        (Value::Number(left), Value::Number(right)) => left.as_f64() == right.as_f64(),
-        (Value::Array(left), Value::Array(right)) => {
-            left.len() == right.len() && left.iter().zip(right).all(|(a, b)| is_equal(a, b))
-        }
-        (Value::Object(left), Value::Object(right)) => {
-            let has_member = |(name, a)| right.get::<String>(name).is_some_and(|b| is_equal(a, b));
-            left.len() == right.len() && left.iter().all(has_member)
-        }
-        _ => left == right,
-    }
-}
-
-/// Orders two numbers or two strings.
-fn order(left: &Value, right: &Value) -> Option<Ordering> {
-    match (left, right) {
-        (Value::String(left), Value::String(right)) => Some(left.cmp(right)),
-        _ => left.as_f64()?.partial_cmp(&right.as_f64()?),
-    }
-}
-
-fn compare(operator: &str, left: &Value, right: &Value) -> Value {
-    let ordering = order(left, right);
-    match operator {
-        "==" => is_equal(left, right).into(),
-        "!=" => (!is_equal(left, right)).into(),
-        "<" => ordering.map(Ordering::is_lt).into(),
-        "<=" => ordering.map(Ordering::is_le).into(),
-        ">" => ordering.map(Ordering::is_gt).into(),
-        _ => ordering.map(Ordering::is_ge).into(),
-    }
 }
 
 #[cfg(test)]
@@ -218,6 +106,21 @@ mod tests {
 
         for invalid in ["", "a >", "[1] > 0.5", "`true", "[::0]", "a b", "largest(a)"] {
             assert!(Expression::parse(invalid).is_err(), "{invalid}");
+        }
+    }
+
+    #[test]
+    fn expressions_that_would_crash_the_library_are_refused() {
+        let deep_nesting = "(".repeat(100_000);
+        for (text, expected) in [
+            (deep_nesting.as_str(), "more than 64 characters"),
+            ("[1::2147483647]", "the step 2147483647"),
+            ("map(&[1::2147483647], @)", "the step 2147483647"),
+            ("[&map([0], [@])] | map([0], [@])", "`&` is only for"),
+            ("to_array(&map([0], [@])) | map([0], [@])", "`&` is only for"),
+        ] {
+            let error = Expression::parse(text).expect_err("refused");
+            assert!(error.contains(expected), "{error}");
         }
     }
 
