@@ -1,12 +1,12 @@
 //! A feature group's online store: a map from ids to records. It can be rebuilt from the group's
 //! journal (its write log in the object store), so any error is handled by reopening it.
 
+mod connection;
 mod embedded;
-mod resp;
 mod valkey;
 
+pub use self::connection::ValkeyAddress;
 use self::embedded::SqliteStore;
-pub use self::resp::ValkeyAddress;
 use self::valkey::ValkeyStore;
 use crate::error::{FeatureStoreError, Result};
 use crate::journal::{FeatureRecord, OnlineEdit, from_bincode};

@@ -6,8 +6,10 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use redis::{Cmd, cmd};
+
 use super::ScanPage;
-use super::resp::{RespClient, RespReply, ValkeyAddress};
+use super::connection::{ValkeyAddress, ValkeyClient};
 use crate::error::{FeatureStoreError, Result};
 use crate::journal::OnlineEdit;
 
@@ -34,7 +36,7 @@ const APPLY_SCRIPT: &str = "
     return 1";
 
 pub(crate) struct ValkeyStore {
-    client: RespClient,
+    client: ValkeyClient,
     key: String,
     owner: String,
     position: AtomicU64,
@@ -46,58 +48,61 @@ fn parse_number(field: Option<&Option<Vec<u8>>>) -> Option<u64> {
 
 impl ValkeyStore {
     pub(super) fn new(address: ValkeyAddress, folder: &str) -> Self {
-        let client = RespClient::new(address);
+        let client = ValkeyClient::new(address);
         let key = format!("cohort/{folder}");
         Self { client, key, owner: store::nonce(), position: AtomicU64::new(0) }
     }
 
-    async fn run_script(&self, script: &str, arguments: &[&[u8]]) -> Result<Option<u64>> {
-        // "1" is the number of keys.
-        let eval_prefix = ["EVAL", script, "1", &self.key, &self.owner].map(str::as_bytes);
-        Ok(parse_number(self.client.call(&[&eval_prefix[..], arguments].concat()).await?.first()))
+    /// Starts a command that runs `script` on the hash, with the owner as its first argument.
+    fn script_command(&self, script: &str) -> Cmd {
+        let mut command = cmd("EVAL");
+        // 1 is the number of keys.
+        command.arg(script).arg(1_u32).arg(self.key.as_str()).arg(self.owner.as_str());
+        command
     }
 
     /// Takes over the hash from its previous owner, and returns its journal position.
     pub(super) async fn claim(&self) -> Result<u64> {
-        let position = self.run_script(CLAIM_SCRIPT, &[]).await?.unwrap_or(0);
+        let position: String = self.client.call(&self.script_command(CLAIM_SCRIPT)).await?;
+        let position = position.parse::<u64>().unwrap_or(0);
         self.position.store(position, Ordering::SeqCst);
         Ok(position)
     }
 
     pub(super) async fn clear(&self) -> Result<()> {
         self.position.store(0, Ordering::SeqCst);
-        self.run_script(CLEAR_SCRIPT, &[]).await.map(drop)
+        self.client.call(&self.script_command(CLEAR_SCRIPT)).await
     }
 
     pub(super) async fn erase(&self) -> Result<()> {
-        self.client.call(&[b"UNLINK", self.key.as_bytes()]).await.map(drop)
+        let mut command = cmd("UNLINK");
+        command.arg(self.key.as_str());
+        self.client.call(&command).await
     }
 
     pub(super) async fn apply(&self, edits: Vec<OnlineEdit>, position: u64) -> Result<()> {
-        let positions = [self.position.load(Ordering::SeqCst), position];
-        let mut arguments = Vec::from(positions.map(|it| it.to_string().into_bytes()));
+        let mut command = self.script_command(APPLY_SCRIPT);
+        command.arg(self.position.load(Ordering::SeqCst)).arg(position);
         for (id, entry) in edits {
-            arguments.extend([
-                format!("{RECORD_FIELD_PREFIX}{id}").into_bytes(),
-                entry.unwrap_or_default(),
-            ]);
+            command.arg(format!("{RECORD_FIELD_PREFIX}{id}")).arg(entry.unwrap_or_default());
         }
 
-        let arguments: Vec<&[u8]> = arguments.iter().map(Vec::as_slice).collect();
-        if self.run_script(APPLY_SCRIPT, &arguments).await? != Some(1) {
+        let is_applied: bool = self.client.call(&command).await?;
+        if !is_applied {
             return Err(FeatureStoreError::leader_replaced());
         }
         self.position.store(position, Ordering::SeqCst);
         Ok(())
     }
 
-    pub(super) async fn get(&self, ids: Vec<String>) -> Result<RespReply> {
+    pub(super) async fn get(&self, ids: Vec<String>) -> Result<Vec<Option<Vec<u8>>>> {
         let min_position = self.position.load(Ordering::SeqCst);
-        let fields: Vec<String> =
-            ids.iter().map(|id| format!("{RECORD_FIELD_PREFIX}{id}")).collect();
-        let mut command = Vec::from(["HMGET", &self.key, "owner", "position"].map(str::as_bytes));
-        command.extend(fields.iter().map(String::as_bytes));
-        let mut reply = self.client.call(&command).await?;
+        let mut command = cmd("HMGET");
+        command.arg(self.key.as_str()).arg("owner").arg("position");
+        for id in &ids {
+            command.arg(format!("{RECORD_FIELD_PREFIX}{id}"));
+        }
+        let mut reply: Vec<Option<Vec<u8>>> = self.client.call(&command).await?;
 
         // The reply starts with the owner and the position.
         let is_current = reply.len() == 2 + ids.len()
@@ -114,20 +119,17 @@ impl ValkeyStore {
         let cursor = cursor.map_or(Ok(0), |text| text.parse::<u64>());
         let cursor = cursor
             .map_err(|_| FeatureStoreError::Invalid("the cursor is not from this list".into()))?;
-        let cursor = cursor.to_string();
-        let limit = limit.to_string();
-        let command = ["HSCAN", &self.key, &cursor, "COUNT", &limit].map(str::as_bytes);
-        let reply = self.client.call(&command).await?;
+        let mut command = cmd("HSCAN");
+        command.arg(self.key.as_str()).arg(cursor).arg("COUNT").arg(limit);
+        let (next_cursor, fields): (u64, Vec<(String, Vec<u8>)>) =
+            self.client.call(&command).await?;
 
         // Check ownership after the scan, because a missing hash looks like the last page.
         self.get(Vec::new()).await?;
 
-        let next_cursor =
-            parse_number(reply.first()).ok_or_else(FeatureStoreError::leader_replaced)?;
-        let mut items = reply.into_iter().skip(1).flatten();
         let mut records = Vec::new();
-        while let Some((field, entry)) = items.next().zip(items.next()) {
-            if let Some(id) = String::from_utf8_lossy(&field).strip_prefix(RECORD_FIELD_PREFIX) {
+        for (field, entry) in fields {
+            if let Some(id) = field.strip_prefix(RECORD_FIELD_PREFIX) {
                 records.push((id.to_owned(), entry));
             }
         }
