@@ -52,8 +52,6 @@ pub(crate) fn xml_error(code: &str, message: &str) -> Response {
 }
 
 fn escape_xml(text: &str) -> String {
-    text.replace(char::is_control, " ")
-        .replace('&', "&amp;")
-        .replace('<', "&lt;")
-        .replace('>', "&gt;")
+    // XML cannot represent most control characters.
+    quick_xml::escape::partial_escape(text.replace(char::is_control, " ")).into_owned()
 }
