@@ -83,25 +83,14 @@ fn check_row_start(bytes: &[u8]) {
     assert!(distance == bytes.len() || bytes[distance - 1] == b'\n');
 }
 
-/// Builds a ZIP archive with valid checksums, filling in only the fields that the reader uses.
+/// Builds a valid ZIP archive, so that the input reaches the XML reader.
 fn build_workbook(parts: &[u8]) -> Vec<u8> {
-    let mut files = Vec::new();
-    let mut central_directory = Vec::new();
+    let mut archive = zip::ZipWriter::new(std::io::Cursor::new(Vec::new()));
+    let options =
+        zip::write::SimpleFileOptions::default().compression_method(zip::CompressionMethod::Stored);
     for (name, content) in WORKBOOK_PARTS.iter().zip(parts.split(|byte| *byte == 0)) {
-        let mut entry = [0; 46];
-        let mut crc = flate2::Crc::new();
-        crc.update(content);
-        let size = content.len() as u32;
-        let length = name.len() as u32;
-        let start = files.len() as u32;
-        for (offset, value) in
-            [(0, 0x0201_4b50), (16, crc.sum()), (20, size), (28, length), (42, start)]
-        {
-            entry[offset..offset + 4].copy_from_slice(&u32::to_le_bytes(value));
-        }
-        central_directory.extend([&entry, name.as_bytes()].concat());
-        files.extend([&b"PK\x03\x04"[..], &[0; 26], content].concat());
+        archive.start_file(name, options).unwrap();
+        std::io::Write::write_all(&mut archive, content).unwrap();
     }
-    [&files, &central_directory, &b"PK\x05\x06"[..], &[0; 12], &(files.len() as u32).to_le_bytes()]
-        .concat()
+    archive.finish().unwrap().into_inner()
 }

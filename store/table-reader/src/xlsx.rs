@@ -2,9 +2,10 @@
 
 use std::borrow::Cow;
 use std::collections::HashMap;
-use std::io::Read;
+use std::io::{Cursor, Read};
 
 use quick_xml::events::{BytesStart, Event};
+use zip::ZipArchive;
 
 use crate::date::ParsedDate;
 use crate::form::is_total;
@@ -21,62 +22,27 @@ fn corruption_message(reason: impl std::fmt::Display) -> String {
     format!("cannot be read as a workbook: {reason}; save it again as .xlsx or CSV")
 }
 
-/// Extracts a file from a zip archive, if it exists.
-fn read_zip_entry(zip: &[u8], name: &str) -> Result<Option<String>, String> {
-    let read_integer = |offset: usize, length: usize| {
-        let bytes = zip
-            .get(offset..offset + length)
-            .ok_or_else(|| corruption_message("it is truncated"))?;
-        Ok::<_, String>(bytes.iter().rev().fold(0, |value, byte| value << 8 | usize::from(*byte)))
-    };
+/// Extracts a file from a zip archive, if it exists. Names in a workbook are case-insensitive.
+fn read_zip_entry(
+    archive: &mut ZipArchive<Cursor<&[u8]>>,
+    name: &str,
+) -> Result<Option<String>, String> {
+    let index = archive
+        .file_names()
+        .position(|entry_name| entry_name.is_ok_and(|it| it.eq_ignore_ascii_case(name)));
+    let Some(index) = index else { return Ok(None) };
 
-    let end_record = zip
-        .windows(4)
-        .rposition(|it| it == b"PK\x05\x06")
-        .ok_or_else(|| corruption_message("it is truncated"))?;
-
-    // Walk the central directory. Field offsets in an entry: 10 compression method, 16 CRC, 20
-    // compressed size, 24 size, 28 name length, 30 extra length, 32 comment length, 42 local header
-    // offset, 46 name.
-    let mut offset = read_integer(end_record + 16, 4)?;
-    while zip.get(offset..offset + 4) == Some(b"PK\x01\x02") {
-        let length = read_integer(offset + 28, 2)?;
-        if zip
-            .get(offset + 46..offset + 46 + length)
-            .is_some_and(|it| it.eq_ignore_ascii_case(name.as_bytes()))
-        {
-            let local_header = read_integer(offset + 42, 4)?;
-            let start = local_header
-                + 30
-                + read_integer(local_header + 26, 2)?
-                + read_integer(local_header + 28, 2)?;
-            let compressed = zip
-                .get(start..start + read_integer(offset + 20, 4)?)
-                .ok_or_else(|| corruption_message("it is truncated"))?;
-            if read_integer(offset + 24, 4)? as u64 > MAX_BYTES {
-                return Err(format!(
-                    "has more than {} MB when unpacked: save it as CSV",
-                    MAX_BYTES >> 20
-                ));
-            }
-
-            let bytes: Box<dyn Read> = match read_integer(offset + 10, 2)? {
-                0 => Box::new(compressed),
-                _ => Box::new(flate2::read::DeflateDecoder::new(compressed)),
-            };
-            let mut bytes = flate2::CrcReader::new(bytes.take(MAX_BYTES));
-            let mut text = String::new();
-            bytes.read_to_string(&mut text).map_err(corruption_message)?;
-            let checksum_matches = bytes.crc().sum() as usize == read_integer(offset + 16, 4)?;
-            return if checksum_matches {
-                Ok(Some(text))
-            } else {
-                Err(corruption_message("a checksum is wrong"))
-            };
-        }
-        offset += 46 + length + read_integer(offset + 30, 2)? + read_integer(offset + 32, 2)?;
+    let entry = archive.by_index(index).map_err(corruption_message)?;
+    let too_large =
+        || format!("has more than {} MB when unpacked: save it as CSV", MAX_BYTES >> 20);
+    if entry.size() > MAX_BYTES {
+        return Err(too_large());
     }
-    Ok(None)
+
+    // The declared size may be false.
+    let mut text = String::new();
+    let length = entry.take(MAX_BYTES + 1).read_to_string(&mut text).map_err(corruption_message)?;
+    if length as u64 > MAX_BYTES { Err(too_large()) } else { Ok(Some(text)) }
 }
 
 enum XmlEvent<'a> {
@@ -215,8 +181,11 @@ pub(crate) fn convert_to_csv(
 ) -> Result<CsvBuffer, String> {
     let not_a_workbook =
         "is a zip archive, not an .xlsx workbook: unpack it, or save the table as .xlsx or CSV";
-    let workbook_xml = read_zip_entry(zip, "xl/workbook.xml")?.ok_or(not_a_workbook)?;
-    let read_entry = |name: &str| read_zip_entry(zip, name).map(Option::unwrap_or_default);
+    let mut archive = ZipArchive::new(Cursor::new(zip))
+        .map_err(|error| corruption_message(format!("it is truncated or damaged ({error})")))?;
+    let workbook_xml = read_zip_entry(&mut archive, "xl/workbook.xml")?.ok_or(not_a_workbook)?;
+    let mut read_entry =
+        |name: &str| read_zip_entry(&mut archive, name).map(Option::unwrap_or_default);
 
     let mut sheets = Vec::new();
     let mut epoch_offset_days = 0.0;

@@ -1,5 +1,6 @@
 //! Tests that the reader reports every guess it makes.
 
+use std::io::{Cursor, Write};
 use std::sync::Arc;
 
 use parquet::data_type::Int64Type;
@@ -8,6 +9,8 @@ use parquet::file::writer::SerializedFileWriter;
 use parquet::schema::parser::parse_message_type;
 use serde_json::json;
 use table_reader::TableSource;
+use zip::ZipWriter;
+use zip::write::SimpleFileOptions;
 
 use crate::{read, read_all, read_with};
 
@@ -26,35 +29,17 @@ fn build_workbook_with(elements: &str, cells: &[&str]) -> Vec<u8> {
     let styles =
         "<numFmt numFmtId='164' formatCode='[h]:mm'/><cellXfs><xf/><xf numFmtId='164'/></cellXfs>";
 
-    let mut zip = Vec::new();
-    let mut central_directory = Vec::new();
+    let mut archive = ZipWriter::new(Cursor::new(Vec::new()));
     for (name, text) in [
         ("xl/workbook.xml", workbook.as_str()),
         ("xl/_rels/workbook.xml.rels", relationships),
         ("xl/styles.xml", styles),
         ("xl/a.xml", sheet.as_str()),
     ] {
-        let mut crc = flate2::Crc::new();
-        crc.update(text.as_bytes());
-        let [crc, size, length, offset] =
-            [crc.sum(), text.len() as u32, name.len() as u32, zip.len() as u32]
-                .map(u32::to_le_bytes);
-        let shared_header = [&[0; 10][..], &crc, &size, &size, &length].concat();
-        central_directory.extend(
-            [&b"PK\x01\x02\0\0"[..], &shared_header, &[0; 10], &offset, name.as_bytes()].concat(),
-        );
-        zip.extend([&b"PK\x03\x04"[..], &shared_header, name.as_bytes(), text.as_bytes()].concat());
+        archive.start_file(name, SimpleFileOptions::default()).expect("started");
+        archive.write_all(text.as_bytes()).expect("written");
     }
-
-    [
-        &zip[..],
-        &central_directory,
-        b"PK\x05\x06",
-        &[0; 12],
-        &(zip.len() as u32).to_le_bytes(),
-        &[0; 2],
-    ]
-    .concat()
+    archive.finish().expect("finished").into_inner()
 }
 
 #[test]
