@@ -17,7 +17,6 @@ pub mod diagnosis;
 pub mod exec;
 pub mod exit;
 pub mod fingerprint;
-mod hex;
 pub mod histogram;
 pub mod ignored;
 pub mod json;
@@ -43,6 +42,7 @@ pub mod pb {
     tonic::include_proto!("cohort.v1");
 }
 
+pub use ::hex::encode as hex;
 pub use address::Address;
 pub use api_job::{
     chart, data_report, display, document, error_into_message, ids, impl_display_via_serde,
@@ -50,7 +50,6 @@ pub use api_job::{
     units, weight_index,
 };
 pub use exit::ExitClass;
-pub use hex::hex;
 pub use ids::{Generation, ModelId, Name, NodeId, Rank, Secret, Step, TaskId};
 pub use job::JobSpec;
 pub use lock::lock;

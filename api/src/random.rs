@@ -2,7 +2,7 @@
 
 use api_tls::crypto_provider;
 
-use crate::hex::hex;
+use crate::hex;
 
 /// The operating system failed to provide random bytes.
 #[derive(Debug, thiserror::Error)]

@@ -37,7 +37,6 @@ use crate::encryption::sealing::{
     EncryptionError, HEADER_BYTES, KEY_BYTES, MasterKey, SEALED_SEGMENT_BYTES, SEGMENT_BYTES,
     format_key_id, segment_count,
 };
-use crate::encryption::secrets::from_hex;
 use crate::encryption::store_key::StoreKey;
 use crate::error::StoreError;
 use crate::store::{Store, with_retries};
@@ -369,7 +368,7 @@ impl BackupRepository {
 }
 
 fn parse_master_key(key: &Secret) -> Result<MasterKey, StoreError> {
-    let bytes = from_hex(key.reveal()).and_then(|bytes| bytes.try_into().ok());
+    let bytes = hex::decode(key.reveal()).ok().and_then(|bytes| bytes.try_into().ok());
     let invalid_key_error = || StoreError::Settings("the backup key is not a valid key".into());
     bytes.map(MasterKey::new).ok_or_else(invalid_key_error)
 }

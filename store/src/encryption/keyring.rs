@@ -13,7 +13,6 @@ use serde::{Deserialize, Serialize};
 use super::sealing::{
     EncryptionError, HEADER_BYTES, KEY_BYTES, MasterKey, ObjectKey, format_key_id,
 };
-use super::secrets::from_hex;
 use super::store_key::StoreKey;
 
 /// The name of an unencrypted object that holds the ID of the store's current key.
@@ -64,7 +63,7 @@ impl EncryptionMarker {
             return Some(Vec::new());
         }
 
-        let mut bytes = from_hex(&self.previous_keys)?;
+        let mut bytes = hex::decode(&self.previous_keys).ok()?;
         let (header, data) = bytes.split_at_mut_checked(HEADER_BYTES)?;
         let plaintext = current_key
             .key_from_header(header, ENCRYPTION_MARKER)

@@ -42,7 +42,7 @@ pub fn seal_project_secret(
 
 /// Decrypts a value. Returns `None` if it is corrupt or was encrypted with another token or name.
 pub fn open_secret(token: &Secret, name: &str, sealed: &str) -> Option<Secret> {
-    let bytes = from_hex(sealed)?;
+    let bytes = hex::decode(sealed).ok()?;
     let (header, data) = bytes.split_at_checked(HEADER_BYTES)?;
     let key = master_key_for(token).key_from_header(header, name).ok()?;
     let mut data = data.to_vec();
@@ -69,15 +69,11 @@ pub fn sign(token: &Secret, purpose: &str, message: &str) -> String {
 /// Verifies the output of [`sign`] and returns the message. Returns `None` if it was modified, or
 /// signed with another token or purpose.
 pub fn verify(token: &Secret, purpose: &str, signed_message: &str) -> Option<String> {
-    let message = String::from_utf8(from_hex(signed_message.split_once('.')?.0)?).ok()?;
+    let (hex_digits, _) = signed_message.split_once('.')?;
+    let message = String::from_utf8(hex::decode(hex_digits).ok()?).ok()?;
     // Compare hashes rather than strings, because `blake3::Hash` compares in constant time.
     let hash = |message: &str| blake3::hash(message.as_bytes());
     (hash(&sign(token, purpose, &message)) == hash(signed_message)).then_some(message)
-}
-
-pub(crate) fn from_hex(hex_digits: &str) -> Option<Vec<u8>> {
-    let pairs = hex_digits.as_bytes().chunks(2).map(|pair| str::from_utf8(pair).ok());
-    pairs.map(|pair| u8::from_str_radix(pair?, 16).ok()).collect()
 }
 
 #[cfg(test)]
