@@ -10,7 +10,7 @@ use std::path::Path;
 use std::sync::Mutex;
 
 use api::config::StoreSection;
-use api::document::{closest_name, edit_distance};
+use api::document::closest_name;
 use api::offline;
 use serde_json::Value;
 
@@ -69,7 +69,9 @@ fn bucket_notice(
     let risk = format!("at {cloud}, where anyone could own that name: {remedy}");
     if is_written {
         Err(format!("{problem}, so no results are written to it {risk}"))
-    } else if suggestion.is_some_and(|known_uri| edit_distance(uri, known_uri) <= MAX_TYPO_EDITS) {
+    } else if suggestion
+        .is_some_and(|known_uri| strsim::levenshtein(uri, known_uri) <= MAX_TYPO_EDITS)
+    {
         Err(format!("{problem}, so it is not looked up {risk}"))
     } else {
         Ok(Some(format!("note: {problem}, so it is looked up {risk}")))

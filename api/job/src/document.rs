@@ -151,26 +151,11 @@ pub fn closest_name<'a>(unknown_name: &str, valid_names: &[&'a str]) -> Option<&
 
     // Skip long names: the cost of the edit distance is the product of the two lengths.
     let is_short = |name: &&str| name.len().max(unknown_name.len()) <= MAX_COMPARED_NAME_BYTES;
-    let distance = |name: &&str| edit_distance(unknown_name, name);
+    let distance = |name: &&str| strsim::levenshtein(unknown_name, name);
     let best = valid_names.iter().copied().filter(is_short).min_by_key(distance)?;
 
     let max_distance = (unknown_name.chars().count().max(best.chars().count()) / 2).max(1);
     (distance(&best) <= max_distance).then_some(best)
-}
-
-/// Computes the Levenshtein distance, keeping only two rows of the table.
-pub fn edit_distance(a: &str, b: &str) -> usize {
-    let b: Vec<char> = b.chars().collect();
-    let mut previous: Vec<usize> = (0..=b.len()).collect();
-    for (i, x) in a.chars().enumerate() {
-        let mut current = vec![i + 1];
-        for (j, y) in b.iter().enumerate() {
-            let substitute = previous[j] + usize::from(x != *y);
-            current.push(substitute.min(previous[j + 1] + 1).min(current[j] + 1));
-        }
-        previous = current;
-    }
-    previous[b.len()]
 }
 
 #[cfg(test)]

@@ -290,7 +290,8 @@ impl<'a> SchemaParser<'a> {
             .ok_or(format!("is `{short_reference}`, expected a pointer such as `#/$defs/Name`"))?;
 
         let mut json = self.root;
-        for segment in percent_decode(pointer).split('/').skip(1) {
+        let pointer = percent_encoding::percent_decode_str(pointer).decode_utf8_lossy();
+        for segment in pointer.split('/').skip(1) {
             let has_id = json.get("$id").is_some_and(|it| it.as_scalar().is_string());
             if has_id && !std::ptr::eq(json, self.root) {
                 return Err("leads through a schema with `$id`, which is not supported".into());
@@ -301,18 +302,6 @@ impl<'a> SchemaParser<'a> {
         }
         Ok(self.intern(json, short_reference))
     }
-}
-
-fn percent_decode(text: &str) -> String {
-    let mut parts = text.split('%');
-    let mut bytes = parts.next().unwrap_or_default().as_bytes().to_vec();
-    for part in parts {
-        match part.get(..2).and_then(|digits| u8::from_str_radix(digits, 16).ok()) {
-            Some(byte) => bytes.extend([byte].into_iter().chain(part.bytes().skip(2))),
-            None => bytes.extend(std::iter::once(b'%').chain(part.bytes())),
-        }
-    }
-    String::from_utf8_lossy(&bytes).into_owned()
 }
 
 fn expect_list(value: &Json) -> ParseResult<&[Json]> {

@@ -1,11 +1,13 @@
 //! Artifacts: the files that user code logs for a run or a model. Each is one object in the store.
 
 use std::collections::BTreeMap;
-use std::fmt::Write;
 
 use api::Name;
 use bytes::Bytes;
 use futures::{Stream, TryStreamExt};
+use percent_encoding::{
+    AsciiSet, NON_ALPHANUMERIC, percent_decode_str, percent_encode_byte, utf8_percent_encode,
+};
 pub use store::ObjectReader as File;
 use store::{FileTree, SAVED_MODEL, Store, StoreError, keys, with_retries};
 
@@ -15,6 +17,8 @@ pub const SAVED_FOLDER: &str = "saved";
 const MAX_NAME_BYTES: usize = 240;
 /// S3 allows 1,024 bytes for the whole key.
 const MAX_PATH_BYTES: usize = 800;
+/// The characters to escape in the file name of a download.
+const FILE_NAME_ESCAPED_CHARS: &AsciiSet = &NON_ALPHANUMERIC.remove(b'.').remove(b'-').remove(b'_');
 
 /// Why an artifact cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -284,7 +288,7 @@ impl ArtifactStore {
 /// pages.
 pub fn download_headers(path: &str) -> [(&'static str, String); 4] {
     let name = path.rsplit('/').next().unwrap_or_default();
-    let name = escape(name, |c| !c.is_ascii_alphanumeric() && !".-_".contains(c));
+    let name = utf8_percent_encode(name, FILE_NAME_ESCAPED_CHARS);
     [
         ("content-type", "application/octet-stream".to_owned()),
         ("content-disposition", format!("attachment; filename*=UTF-8''{name}")),
@@ -307,34 +311,20 @@ fn normalize_path(path: &str) -> Result<String, ArtifactError> {
 
 /// Escapes characters that stores reject or interpret: `c:` and `c|` count as drive letters.
 fn encode_path(path: &str) -> String {
-    escape(path, |c| c.is_ascii_control() || "%#\\:|".contains(c))
-}
-
-fn escape(text: &str, is_special: impl Fn(char) -> bool) -> String {
-    let mut escaped = String::new();
-    for c in text.chars() {
-        if !is_special(c) {
-            escaped.push(c);
-            continue;
-        }
-        for byte in c.encode_utf8(&mut [0; 4]).bytes() {
-            // Writing to a `String` cannot fail.
-            let _ = write!(escaped, "%{byte:02X}");
+    // Stored keys keep their non-ASCII characters, which `utf8_percent_encode` would escape.
+    let mut key = String::new();
+    for c in path.chars() {
+        if c.is_ascii_control() || "%#\\:|".contains(c) {
+            key.push_str(percent_encode_byte(c as u8));
+        } else {
+            key.push(c);
         }
     }
-    escaped
+    key
 }
 
 fn decode_path(key: &str) -> String {
-    let mut pieces = key.split('%');
-    let mut path = pieces.next().unwrap_or_default().to_owned();
-    for piece in pieces {
-        match piece.get(..2).and_then(|digits| u8::from_str_radix(digits, 16).ok()) {
-            Some(byte) => path.extend([byte.into()].into_iter().chain(piece[2..].chars())),
-            None => path.extend(["%", piece]),
-        }
-    }
-    path
+    percent_decode_str(key).decode_utf8_lossy().into_owned()
 }
 
 #[cfg(test)]
