@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use api::config::StoreSection;
 use api::spec::buckets::{bucket_and_key, bucket_uri};
+use backon::BackoffBuilder;
 use bytes::Bytes;
 use futures::future::{BoxFuture, ready};
 use futures::stream::{self, BoxStream};
@@ -31,7 +32,7 @@ use tokio::sync::OnceCell;
 
 use self::mount::MountedFolder;
 pub(crate) use self::retries::report_outage;
-use self::retries::{BASE_BACKOFF, OUTAGE_REPORTER, OutageReporter};
+use self::retries::{BACKOFF, OUTAGE_REPORTER, OutageReporter};
 pub use self::retries::{retry_for, with_retries};
 use crate::cloud::CloudBucket;
 use crate::encryption::encrypted_store::EncryptedStore;
@@ -50,7 +51,7 @@ const DELETE_CONCURRENCY: usize = 8;
 pub(crate) const MAX_LISTED_OBJECTS: usize = 1_000_000;
 /// Attempts at a put-if-absent whose outcome is unknown. `object_store` also retries within each
 /// attempt.
-const MAX_CREATE_ATTEMPTS: u32 = 4;
+const MAX_CREATE_ATTEMPTS: usize = 4;
 
 /// The store of checkpoints, models and logs.
 #[derive(Clone)]
@@ -329,11 +330,8 @@ impl Store {
         let path = self.key_to_path(key)?;
 
         let mut last_error = context.unavailable_error("it keeps returning conflicts".into(), true);
-        for retry_count in 0..MAX_CREATE_ATTEMPTS {
-            if retry_count > 0 {
-                tokio::time::sleep(BASE_BACKOFF * (1 << retry_count)).await;
-            }
-
+        let mut delays = BACKOFF.with_max_times(MAX_CREATE_ATTEMPTS - 1).build();
+        loop {
             let options = PutOptions::from(PutMode::Create);
             match self.inner.put_opts(&path, bytes.clone().into(), options).await {
                 Ok(_) => return Ok(true),
@@ -357,8 +355,10 @@ impl Store {
                     last_error = error;
                 }
             }
+
+            let Some(delay) = delays.next() else { return Err(last_error) };
+            tokio::time::sleep(delay).await;
         }
-        Err(last_error)
     }
 
     /// Reads a whole object of at most 16 GiB.

@@ -2,15 +2,15 @@
 
 use std::time::Duration;
 
+use backon::{BackoffBuilder, ExponentialBuilder};
 use coordinator_core::RecordError;
 use store::StoreError;
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
-/// Maximum number of attempts, which is enough to outlast a short store outage.
-const MAX_ATTEMPTS: u32 = 5;
-/// The delay after the first attempt, which doubles with each retry.
-const INITIAL_BACKOFF: Duration = Duration::from_millis(250);
+/// The delays between attempts, which are enough to outlast a short store outage.
+const BACKOFF: ExponentialBuilder =
+    ExponentialBuilder::new().with_min_delay(Duration::from_millis(250)).with_max_times(4);
 
 /// The reason that a store operation failed.
 #[derive(Debug, thiserror::Error)]
@@ -54,8 +54,8 @@ pub(crate) async fn retry<T, Work: Future<Output = Result<T, StoreRequestError>>
     shutdown: &CancellationToken,
     attempt: impl Fn() -> Work,
 ) -> Result<T, StoreRequestError> {
-    let mut backoff = INITIAL_BACKOFF;
-    let mut attempts = 1;
+    let mut delays = BACKOFF.build();
+    let mut attempts: u32 = 1;
     loop {
         let error = match attempt().await {
             Ok(value) => return Ok(value),
@@ -63,14 +63,12 @@ pub(crate) async fn retry<T, Work: Future<Output = Result<T, StoreRequestError>>
         };
 
         warn!(attempts, %error, "cannot {description}");
-        if !error.is_retryable() || attempts == MAX_ATTEMPTS {
-            return Err(error);
-        }
+        let Some(delay) = delays.next().filter(|_| error.is_retryable()) else { return Err(error) };
 
         tokio::select! {
             () = shutdown.cancelled() => return Err(error),
-            () = tokio::time::sleep(backoff) => {}
+            () = tokio::time::sleep(delay) => {}
         }
-        (backoff, attempts) = (2 * backoff, attempts + 1);
+        attempts += 1;
     }
 }

@@ -5,16 +5,18 @@ use std::sync::{Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
 use api::lock;
+use backon::{BackoffBuilder, ExponentialBuilder};
 use tokio::time::{sleep, timeout};
 
 use crate::error::StoreError;
 
 /// Attempts made even with a zero retry window. `object_store` also retries within each attempt.
 const MIN_ATTEMPTS: u32 = 3;
-/// The delay is this value doubled once per failure, so the first retry waits 200 ms.
-pub(super) const BASE_BACKOFF: Duration = Duration::from_millis(100);
-/// Caps the delay at 3.2 seconds.
-const MAX_BACKOFF_DOUBLINGS: u32 = 5;
+/// The delays between attempts.
+pub(super) const BACKOFF: ExponentialBuilder = ExponentialBuilder::new()
+    .with_min_delay(Duration::from_millis(200))
+    .with_max_delay(Duration::from_millis(3200))
+    .without_max_times();
 /// How often an outage is reported.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -68,6 +70,7 @@ where
 {
     let started_at = Instant::now();
     let mut attempts: u32 = 0;
+    let mut delays = BACKOFF.build();
     let mut reporter = None;
 
     loop {
@@ -86,7 +89,7 @@ where
         if attempts.is_power_of_two() {
             tracing::warn!(%error, attempts, "the store failed, trying again");
         }
-        let delay = BASE_BACKOFF * (1 << attempts.min(MAX_BACKOFF_DOUBLINGS));
+        let Some(delay) = delays.next() else { return Err(error) };
         with_outage_reports(reporter, pin!(sleep(delay))).await;
     }
 }

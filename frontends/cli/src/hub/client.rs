@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use api::{ExitClass, offline};
+use backon::{BackoffBuilder, ExponentialBackoff, ExponentialBuilder};
 use reqwest::header::{AUTHORIZATION, HeaderValue, LOCATION, RANGE};
 use reqwest::{Method, Response, StatusCode, Url, redirect};
 use serde_json::Value;
@@ -18,10 +19,9 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Generous, because a mirror may fetch a large file before it responds.
 const READ_TIMEOUT: Duration = Duration::from_secs(120);
 const MAX_REDIRECTS: u32 = 10;
-/// The maximum number of consecutive attempts without progress.
-const MAX_ATTEMPTS: u32 = 4;
-/// The delay after the first failure, which doubles with each further one.
-const INITIAL_BACKOFF: Duration = Duration::from_millis(250);
+/// The delays between consecutive attempts without progress.
+const BACKOFF: ExponentialBuilder =
+    ExponentialBuilder::new().with_min_delay(Duration::from_millis(250)).with_max_times(3);
 /// The longest rate limit wait to accept. The hub counts requests in five-minute windows.
 const MAX_WAIT_SECS: u64 = 300;
 /// The maximum number of consecutive rate limit waits.
@@ -44,19 +44,22 @@ pub(super) struct RepositoryListing {
 }
 
 /// Counts transient failures and backs off exponentially.
-#[derive(Default)]
 pub(super) struct Backoff {
-    failures: u32,
+    delays: ExponentialBackoff,
+}
+
+impl Default for Backoff {
+    fn default() -> Self {
+        Self { delays: BACKOFF.build() }
+    }
 }
 
 impl Backoff {
     /// Sleeps before the next attempt. Returns `error` if it is permanent or no attempts remain.
     pub(super) async fn wait_or_fail(&mut self, error: CliError) -> Result<()> {
-        self.failures += 1;
-        if error.class() != ExitClass::Unavailable || self.failures >= MAX_ATTEMPTS {
-            return Err(error);
-        }
-        tokio::time::sleep(INITIAL_BACKOFF * (1 << (self.failures - 1))).await;
+        let is_transient = error.class() == ExitClass::Unavailable;
+        let Some(delay) = self.delays.next().filter(|_| is_transient) else { return Err(error) };
+        tokio::time::sleep(delay).await;
         Ok(())
     }
 }

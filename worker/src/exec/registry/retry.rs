@@ -3,15 +3,19 @@
 use std::io;
 use std::time::Duration;
 
+use backon::{BackoffBuilder, ExponentialBackoff, ExponentialBuilder};
+
 /// Retries for a host that may not be reachable at all, which the user should learn quickly.
 pub(super) const QUICK_RETRIES: u32 = 2;
 /// Retries that bridge a leader election in the cluster.
 pub(super) const CLUSTER_RETRIES: u32 = 6;
 /// Retries for a registry that is known to be reachable. Their delays add up to a minute.
 pub(super) const PATIENT_RETRIES: u32 = 8;
-/// The delay before the first retry, doubled for each later one.
-const INITIAL_BACKOFF: Duration = Duration::from_millis(250);
-const MAX_BACKOFF: Duration = Duration::from_secs(30);
+/// The delays between attempts. The number of retries depends on the kind of failure.
+const BACKOFF: ExponentialBuilder = ExponentialBuilder::new()
+    .with_min_delay(Duration::from_millis(250))
+    .with_max_delay(Duration::from_secs(30))
+    .without_max_times();
 /// The longest total wait without progress that a registry can request. This is well below the 30
 /// minutes in which a replica must start or make progress.
 const MAX_TOTAL_WAIT: Duration = Duration::from_secs(600);
@@ -46,18 +50,18 @@ impl Failure {
 pub(super) struct RetryBudget {
     max_retries: u32,
     retries: u32,
+    delays: ExponentialBackoff,
     total_wait: Duration,
 }
 
 impl RetryBudget {
     pub(super) fn new(max_retries: u32) -> Self {
-        Self { max_retries, retries: 0, total_wait: Duration::ZERO }
+        Self { max_retries, retries: 0, delays: BACKOFF.build(), total_wait: Duration::ZERO }
     }
 
     /// Returns the delay before the next attempt, or `None` to give up.
     pub(super) fn next_delay(&mut self, failure: &Failure) -> Option<Duration> {
-        let factor = 2_u32.saturating_pow(self.retries);
-        let backoff = INITIAL_BACKOFF.saturating_mul(factor).min(MAX_BACKOFF);
+        let backoff = self.delays.next()?;
         let delay = match failure {
             Failure::Busy { retry_after: Some(requested), .. } => backoff.max(*requested),
             Failure::Busy { .. } if self.retries < PATIENT_RETRIES => backoff,
