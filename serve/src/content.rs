@@ -78,10 +78,7 @@ pub(crate) fn decode_text<'a>(content_type: &str, body: &'a [u8]) -> Result<Cow<
 
 /// Returns the encoding that a content type names.
 pub(crate) fn charset(content_type: &str) -> Option<&str> {
-    content_type.split(';').skip(1).find_map(|parameter| {
-        let (name, value) = parameter.split_once('=')?;
-        name.trim().eq_ignore_ascii_case("charset").then(|| value.trim().trim_matches('"'))
-    })
+    table_reader::content_type_parameter(content_type, "charset")
 }
 
 #[cfg(test)]

@@ -55,7 +55,7 @@ pub use form::is_missing;
 pub use json::{OrderedObject as JsonObject, is_json};
 pub use layout::{Column, ColumnType, INPUTS_FILE, ModelInputs, TableLayout};
 pub use number::parse_number;
-pub use options::{RaggedRows, ReadOptions};
+pub use options::{RaggedRows, ReadOptions, content_type_parameter};
 pub use parquet_file::{ColumnBatch as ParquetCells, ColumnCursor as ParquetColumn, ParquetFile};
 pub use part::{Cell, ColumnSource, RowBlock, TablePart};
 pub use rows::{ReadSummary, Row};

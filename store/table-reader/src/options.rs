@@ -101,12 +101,11 @@ pub struct ReadOptions {
 impl ReadOptions {
     /// Takes the format, `charset`, `sheet`, `header`, `doubtful` and `exact` from a content type.
     pub fn apply_content_type(&mut self, content_type: &str) {
-        let mut parts = content_type.split(';');
-        let media_type = parts.next().unwrap_or_default().to_ascii_lowercase();
+        let media_type = content_type.split(';').next().unwrap_or_default().to_ascii_lowercase();
         self.format = self.format.or(media_type.contains("json").then_some(TableFormat::Json));
 
-        for (key, value) in parts.filter_map(|pair| pair.split_once('=')) {
-            match (&*key.trim().to_ascii_lowercase(), value.trim().trim_matches('"')) {
+        for (key, value) in content_type_parameters(content_type) {
+            match (&*key.to_ascii_lowercase(), value) {
                 ("charset", name) => self.encoding = Some(name.into()),
                 ("header", word @ ("present" | "absent")) => self.header = Some(word == "present"),
                 ("sheet", name) => self.sheet = Some(name.into()),
@@ -182,4 +181,15 @@ impl ReadOptions {
             _ => self.separator_byte().map(drop),
         }
     }
+}
+
+/// Returns the value of a content type's parameter, such as `charset`.
+pub fn content_type_parameter<'a>(content_type: &'a str, name: &str) -> Option<&'a str> {
+    let mut parameters = content_type_parameters(content_type);
+    parameters.find(|(key, _)| key.eq_ignore_ascii_case(name)).map(|(_, value)| value)
+}
+
+fn content_type_parameters(content_type: &str) -> impl Iterator<Item = (&str, &str)> {
+    let pairs = content_type.split(';').skip(1).filter_map(|pair| pair.split_once('='));
+    pairs.map(|(key, value)| (key.trim(), value.trim().trim_matches('"')))
 }

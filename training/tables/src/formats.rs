@@ -13,7 +13,7 @@ use std::io::{self, BufRead, Read};
 
 use data::excerpt;
 use rayon::prelude::*;
-use table_reader::{TableSource, Utf8Reader};
+use table_reader::{TableSource, Utf8Reader, content_type_parameter};
 
 use crate::chunk::ParsedChunk;
 use crate::collector::RowCollector;
@@ -88,13 +88,6 @@ impl Format {
 /// Returns the lowercase content type without its parameters.
 pub(crate) fn base_media_type(content_type: &str) -> String {
     content_type.split(';').next().unwrap_or_default().trim().to_ascii_lowercase()
-}
-
-/// Returns the value of a content type parameter.
-pub(crate) fn content_type_parameter<'a>(content_type: &'a str, name: &str) -> Option<&'a str> {
-    let mut pairs = content_type.split(';').skip(1).filter_map(|pair| pair.split_once('='));
-    let matching_pair = pairs.find(|(key, _)| key.trim().eq_ignore_ascii_case(name));
-    matching_pair.map(|(_, value)| value.trim().trim_matches('"'))
 }
 
 /// Copies the content type's parameters, such as `label_size`, into the plan.

@@ -6,9 +6,9 @@ use std::io::Read;
 use std::sync::OnceLock;
 
 use data::excerpt;
-use table_reader::Utf8Reader;
+use table_reader::{Utf8Reader, content_type_parameter};
 
-use crate::formats::{Format, base_media_type, content_type_parameter, request_content_types};
+use crate::formats::{Format, base_media_type, request_content_types};
 
 /// The headers and body of a model invocation.
 #[derive(Debug)]

@@ -204,7 +204,7 @@ impl Preprocessor {
         let declared_format = request.format()?;
         formats::apply_content_type(request.content_type, &mut plan)?;
 
-        let has_charset = formats::content_type_parameter(request.content_type, "charset")
+        let has_charset = table_reader::content_type_parameter(request.content_type, "charset")
             .is_some()
             && formats::detect_binary_format(request.body).is_none();
         let body = if has_charset { request.text()? } else { request.body.into() };

@@ -8,7 +8,7 @@ use std::io::{self, BufRead, BufReader, Read};
 use std::path::{Path, PathBuf};
 
 use encoding_rs::{Encoding, UTF_8};
-use table_reader::{DecodedContent, Utf8Reader, decode_as, find_encoding};
+use table_reader::{DecodedContent, Utf8Reader, content_type_parameter, decode_as, find_encoding};
 
 use crate::error::{ContentError, DataError};
 use crate::files::limits::{MAX_CHANNEL_BYTES, MAX_FILES};
@@ -43,11 +43,7 @@ impl<'a> DataSource<'a> {
 
     /// Takes the encoding of text from a content type such as `text/plain; charset=cp1252`.
     pub(crate) fn with_content_type(self, content_type: Option<&'a str>) -> Self {
-        let parts = content_type.unwrap_or_default().split(';');
-        let charset = parts
-            .filter_map(|part| part.split_once('='))
-            .find(|(key, _)| key.trim().eq_ignore_ascii_case("charset"))
-            .map(|(_, name)| name.trim().trim_matches('"'));
+        let charset = content_type.and_then(|it| content_type_parameter(it, "charset"));
         Self { charset: charset.filter(|name| !name.is_empty()), content_type, ..self }
     }
 
