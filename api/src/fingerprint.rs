@@ -6,6 +6,10 @@ use crate::job::{DeviceKind, GradientPrecision, Precision};
 /// The word in the fingerprint of a job with bf16 gradients. There is none for f32.
 pub const BF16_GRADIENTS: &str = "gradients=bf16";
 
+/// Follows the arithmetic version of a job on images. It stands for the pixels that the JPEG and WebP
+/// decoders produce, which affect no other job.
+pub const IMAGE_DECODERS: &str = "-images2";
+
 /// How a process's arithmetic differs from the arithmetic that the job has used so far.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FingerprintChange {
@@ -35,6 +39,12 @@ pub fn compare(previous: &str, current: &str) -> FingerprintChange {
     } else {
         FingerprintChange::None
     }
+}
+
+/// Returns whether the arithmetic version names the image decoders. It does not in the checkpoints
+/// of 749135a6 and earlier releases.
+pub fn names_image_decoders(fingerprint: &str) -> bool {
+    FingerprintParts::parse(fingerprint).arithmetic_version.contains("-images")
 }
 
 /// Returns the gradient precision that a fingerprint names.
@@ -137,6 +147,20 @@ mod tests {
             ("other", None),
         ] {
             assert_eq!(device_and_precision(fingerprint), expected, "{fingerprint}");
+        }
+    }
+
+    #[test]
+    fn other_image_decoders_count_as_an_upgrade() {
+        let current = format!("cpu x86_64 avx2+fma arithmetic=1{IMAGE_DECODERS}");
+        assert!(names_image_decoders(&current));
+        for previous in [
+            "cpu x86_64 avx2+fma threads=4",
+            "cpu x86_64 avx2+fma",
+            "cpu x86_64 avx2+fma arithmetic=1",
+        ] {
+            assert_eq!(compare(previous, &current), FingerprintChange::Upgrade, "{previous}");
+            assert!(!names_image_decoders(previous), "{previous}");
         }
     }
 

@@ -175,6 +175,12 @@ pub trait Dataset: Send + Sync {
     /// digest is part of the job's identity, so resuming on different data is rejected.
     fn digest(&self) -> &str;
 
+    /// Returns whether the digest covers pixels of JPEG or WebP images, which differ between
+    /// versions of the decoders.
+    fn digest_depends_on_decoders(&self) -> bool {
+        false
+    }
+
     /// Returns a report on the whole channel, including any held-out split.
     fn report(&self) -> &ChannelReport;
 }

@@ -74,6 +74,7 @@ pub struct ImageDataset {
     geometry: ImageGeometry,
     augment: AugmentOptions,
     digest: String,
+    digest_depends_on_decoders: bool,
     report: Arc<ChannelReport>,
 }
 
@@ -374,7 +375,7 @@ impl ImageDataset {
         let labels = labels.finish(&mut store.classes);
         let geometry = expected_geometry.cloned().unwrap_or_else(|| store.measure_geometry(labels));
 
-        let ImageStore { shape, pixels, classes, .. } = store;
+        let ImageStore { shape, pixels, classes, has_jpeg_or_webp, .. } = store;
         let digest = compute_digest(shape, &pixels, &classes, &geometry.labels);
         let class_sizes = count_classes(&classes, geometry.labels.len());
         let report = findings.into_image_report(shape.to_string(), &class_sizes, &geometry.labels);
@@ -384,7 +385,14 @@ impl ImageDataset {
             pixels: Arc::new(pixels),
             classes: classes.into(),
         });
-        Self { samples, geometry, augment, digest, report: Arc::new(report) }
+        Self {
+            samples,
+            geometry,
+            augment,
+            digest,
+            digest_depends_on_decoders: has_jpeg_or_webp,
+            report: Arc::new(report),
+        }
     }
 
     /// Returns the shape, labels and scale of the training images.
@@ -552,6 +560,10 @@ impl Dataset for ImageDataset {
 
     fn digest(&self) -> &str {
         &self.digest
+    }
+
+    fn digest_depends_on_decoders(&self) -> bool {
+        self.digest_depends_on_decoders
     }
 
     fn report(&self) -> &ChannelReport {

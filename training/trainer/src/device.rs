@@ -2,7 +2,7 @@
 //! numerical results.
 
 use api::JobSpec;
-use api::fingerprint::BF16_GRADIENTS;
+use api::fingerprint::{BF16_GRADIENTS, IMAGE_DECODERS};
 use api::job::{DeviceKind, GradientPrecision, JobResources, Precision};
 use collective::nccl;
 use ops::{Device, instruction_set};
@@ -65,7 +65,7 @@ pub(crate) fn cuda_precision(precision: Precision) -> cuda::Precision {
 ///
 /// [`api::fingerprint`] decides whether a job can resume under a given fingerprint.
 pub(crate) fn job_fingerprint(spec: &JobSpec, device: &Device) -> String {
-    let mut fingerprint = fingerprint(&spec.resources, device);
+    let mut fingerprint = fingerprint(&spec.algorithm, &spec.resources, device);
     // cuDNN computes only attention, so other algorithms do not depend on it.
     let gpu = device.gpu().filter(|_| spec.algorithm == "transformer");
     if let Some(cudnn) = gpu.and_then(ops::gpu::cudnn_in_use) {
@@ -77,7 +77,7 @@ pub(crate) fn job_fingerprint(spec: &JobSpec, device: &Device) -> String {
     }
 }
 
-fn fingerprint(resources: &JobResources, device: &Device) -> String {
+fn fingerprint(algorithm: &str, resources: &JobResources, device: &Device) -> String {
     let precision_suffix = match (resources.precision, device) {
         (Precision::F32, _) => String::new(),
         (Precision::Tf32, _) => "+tf32".into(),
@@ -92,8 +92,9 @@ fn fingerprint(resources: &JobResources, device: &Device) -> String {
         Device::Gpu(gpu) => gpu_fingerprint(*gpu, &precision_suffix),
     };
 
+    let decoders = if algorithm == "image-classification" { IMAGE_DECODERS } else { "" };
     format!(
-        "{host} arithmetic={} cohort={} burn=0.22.1",
+        "{host} arithmetic={}{decoders} cohort={} burn=0.22.1",
         device.numerics_version(),
         env!("CARGO_PKG_VERSION")
     )
@@ -139,7 +140,11 @@ mod tests {
     #[test]
     fn cpu_fingerprint_matches_stored_jobs() {
         let cpu_fingerprint = |precision| {
-            fingerprint(&JobResources { precision, ..JobResources::default() }, &Device::Cpu)
+            fingerprint(
+                "transformer",
+                &JobResources { precision, ..JobResources::default() },
+                &Device::Cpu,
+            )
         };
         let host = format!("{} {}", std::env::consts::ARCH, instruction_set());
         let bf16_instructions = ops::bf16_instructions();
@@ -155,11 +160,20 @@ mod tests {
     }
 
     #[test]
+    fn image_jobs_name_their_decoders() {
+        let actual = fingerprint("image-classification", &JobResources::default(), &Device::Cpu);
+        assert!(api::fingerprint::names_image_decoders(&actual), "{actual}");
+    }
+
+    #[test]
     fn gpu_fingerprint_describes_the_gpu_not_the_host() {
         let gpu = cuda::testing::mock_gpu();
         let precision = Precision::Bf16;
-        let actual =
-            fingerprint(&JobResources { precision, ..JobResources::default() }, &Device::Gpu(gpu));
+        let actual = fingerprint(
+            "transformer",
+            &JobResources { precision, ..JobResources::default() },
+            &Device::Gpu(gpu),
+        );
         let expected_prefix = format!(
             "cuda {} sm_90x{}+bf16 cublas=13.",
             gpu.properties().name,

@@ -33,6 +33,7 @@ pub(crate) struct ImageProperties {
     pub(crate) width: u32,
     pub(crate) height: u32,
     pub(crate) has_colour: bool,
+    pub(crate) is_jpeg_or_webp: bool,
     /// `None` if every pixel is opaque.
     pub(crate) transparency: Option<OpacityStats>,
 }
@@ -66,7 +67,15 @@ impl ImageProperties {
             true => measure_opacity(&decode(bytes)?),
             false => None,
         };
-        Ok(Self { width: size.0, height: size.1, has_colour: colour.has_color(), transparency })
+        let is_jpeg_or_webp =
+            matches!(image::guess_format(bytes), Ok(ImageFormat::Jpeg | ImageFormat::WebP));
+        Ok(Self {
+            width: size.0,
+            height: size.1,
+            has_colour: colour.has_color(),
+            is_jpeg_or_webp,
+            transparency,
+        })
     }
 }
 

@@ -249,6 +249,7 @@ pub(crate) fn read(
 
     let mut store = ImageStore::new(target.shape, expected_geometry);
     store.white_level = Some(255.0);
+    store.has_jpeg_or_webp = stats.has_jpeg_or_webp;
     store.background = stats.is_background_visible().then_some(target.background);
 
     let too_large = |m: String| source.too_large(format!("{m}: {RESIZE_HINT}"));
@@ -298,6 +299,7 @@ pub(crate) fn read(
 struct ImageSetStats {
     count: u64,
     colour_count: u64,
+    has_jpeg_or_webp: bool,
     sizes: BTreeSet<(u32, u32)>,
     /// The largest width and the largest height.
     max_size: (u32, u32),
@@ -312,6 +314,7 @@ impl ImageSetStats {
     fn add(&mut self, properties: &ImageProperties) {
         self.count += 1;
         self.colour_count += u64::from(properties.has_colour);
+        self.has_jpeg_or_webp |= properties.is_jpeg_or_webp;
         self.sizes.insert((properties.width, properties.height));
         self.max_size.0 = self.max_size.0.max(properties.width);
         self.max_size.1 = self.max_size.1.max(properties.height);
@@ -457,6 +460,22 @@ mod tests {
         let folder = TestFolder::with_files(&[files[0], ("train/dog/1.png", &dog), files[1]]);
         let dataset = folder.open_image_dataset("", "train", None).expect("reads");
         assert_eq!((dataset.len(), skipped_names(&dataset)), (2, vec!["val/cat/1.png"]));
+    }
+
+    #[test]
+    fn only_jpeg_and_webp_make_the_digest_depend_on_decoders() {
+        for (format, expected) in
+            [(ImageFormat::Png, false), (ImageFormat::Jpeg, true), (ImageFormat::WebP, true)]
+        {
+            let mut bytes = std::io::Cursor::new(Vec::new());
+            RgbImage::new(2, 2).write_to(&mut bytes, format).expect("encodes");
+            let image = bytes.into_inner();
+            let folder =
+                TestFolder::with_files(&[("cat/1.png", &grey_png(1)), ("dog/1.png", &image)]);
+
+            let dataset = folder.open_image_dataset("", "train", None).expect("reads");
+            assert_eq!(dataset.digest_depends_on_decoders(), expected, "{format:?}");
+        }
     }
 
     #[test]

@@ -25,6 +25,8 @@ pub(crate) struct ImageStore {
     pub(crate) background: Option<u8>,
     /// The source table's columns, if it has one column per pixel.
     pub(crate) columns: Option<ImageColumns>,
+    /// See [`crate::Dataset::digest_depends_on_decoders`].
+    pub(crate) has_jpeg_or_webp: bool,
 }
 
 impl ImageStore {
@@ -39,6 +41,7 @@ impl ImageStore {
             white_level: None,
             background: None,
             columns: None,
+            has_jpeg_or_webp: false,
         }
     }
 

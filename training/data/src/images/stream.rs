@@ -166,6 +166,7 @@ pub(super) fn open(
         geometry,
         augment: options.augment,
         digest: summary.digest,
+        digest_depends_on_decoders: false,
         report: Arc::new(ChannelReport { streamed: true, ..report }),
     })
 }

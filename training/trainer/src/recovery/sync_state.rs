@@ -10,6 +10,7 @@ use collective::{CollectiveError, Communicator, local_host_id};
 use ops::FlatBuffer;
 use store::Store;
 
+use crate::earlier_files::was_decoded_differently;
 use crate::error::TrainError;
 use crate::parallel::{Mesh, StateLayout};
 use crate::recovery::membership::Membership;
@@ -325,10 +326,21 @@ fn check_compatibility(
     let base = rank_state.training.base();
     let has_legacy_digest = manifest.fingerprint.contains(" threads=")
         || settings::legacy_digests(spec, base)?.contains(&manifest.spec_digest);
+
+    let has_other_pixels = manifest.data_digest != info.data_digest
+        && was_decoded_differently(&rank_state.training, manifest);
+    if has_other_pixels {
+        eprintln!(
+            "warning: the checkpoint at step {} is from a release that decoded JPEG and WebP images \
+             differently, so the job cannot check that its images are unchanged",
+            step.0
+        );
+    }
+
     for (input_name, actual, expected, hint) in [
         (
             "training data",
-            &manifest.data_digest,
+            if has_other_pixels { &info.data_digest } else { &manifest.data_digest },
             &info.data_digest,
             rank_state.changed_files_hint.as_str(),
         ),
