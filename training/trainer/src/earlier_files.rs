@@ -20,17 +20,18 @@ pub(crate) fn open_matching_task(
 ) -> Result<TrainingTask, TrainError> {
     // A text job's hyperparameters say which files it reads. A checkpoint that cannot be opened is
     // reported when it is restored.
-    let reader = checkpoint
-        .filter(|_| opener.spec.algorithm != "transformer")
-        .and_then(|checkpoint| CheckpointReader::with_store(store.clone(), checkpoint).ok());
-    let Some(reader) = reader else { return opener.open_task(channels) };
-    let manifest = reader.manifest();
+    let manifest =
+        checkpoint.filter(|_| opener.spec.algorithm != "transformer").and_then(|checkpoint| {
+            let reader = CheckpointReader::with_store(store.clone(), checkpoint).ok()?;
+            Some(reader.manifest().clone())
+        });
+    let Some(manifest) = manifest else { return opener.open_task(channels) };
 
     for uses_earlier_rules in [false, true] {
         match opener.open_task(LocalChannels { uses_earlier_rules, ..channels.clone() }) {
             Ok(task) if data_digest(&task) == manifest.data_digest => return Ok(task),
             // The digest cannot decide, but all releases with other decoders used the earlier rules.
-            Ok(task) if uses_earlier_rules && was_decoded_differently(&task, manifest) => {
+            Ok(task) if uses_earlier_rules && was_decoded_differently(&task, &manifest) => {
                 return Ok(task);
             }
             Err(error) if error.is_retryable() => return Err(error),
