@@ -225,7 +225,7 @@ pub(crate) fn convert_to_csv(
 
     let formats = parse_number_formats(&read_entry("xl/styles.xml")?)?;
     let sheet_names = format_names(sheets.iter().map(|it| &it.0));
-    let read_sheet = |id: &String| {
+    let mut read_sheet = |id: &String| {
         let file = sheet_paths.get(id).ok_or_else(|| corruption_message("a sheet has no file"))?;
         read_entry(&file.strip_prefix('/').map_or(format!("xl/{file}"), String::from))
     };
