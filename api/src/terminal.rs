@@ -1,5 +1,8 @@
 //! Separates the visible text in a program's output from terminal escape sequences and control
 //! characters.
+//!
+//! `anstyle-parse` prints the body of a sequence that starts with a C1 control, and drops every
+//! line after a title that is never closed.
 
 use std::borrow::Cow;
 use std::ops::RangeInclusive;

@@ -1,4 +1,7 @@
 //! Reads a profile from `~/.aws/config` and `~/.aws/credentials`, as boto3 does.
+//!
+//! `rust-ini` reads an indented comment as part of the next key, and drops the indentation of a
+//! nested setting that follows a comment. Either could select the wrong credentials or endpoint.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;

@@ -140,7 +140,8 @@ pub fn display_order(metric: &str) -> (bool, usize) {
     )
 }
 
-/// Returns whether a name matches a pattern in which `*` is a wildcard.
+/// Returns whether a name matches a pattern in which `*` is a wildcard. Glob libraries also
+/// interpret `?`, `[` and `{`, which must stay literal in metric names.
 pub fn matches_glob(pattern: &str, name: &str) -> bool {
     let Some((head, rest)) = pattern.split_once('*') else { return pattern == name };
     let (middle, tail) = rest.rsplit_once('*').unwrap_or(("", rest));

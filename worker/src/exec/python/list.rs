@@ -1,6 +1,10 @@
 //! Parses a requirements.txt and its includes the way pip does, and flattens them into one list
 //! that uv interprets identically from any working directory.
 //!
+//! uv parses the requirements themselves. It refuses other things that pip accepts: several or
+//! abbreviated options on a line, `-fDIR`, a second `--index-url`, a backslash inside a
+//! requirement, and UTF-32. The includes and local paths are also needed for the cache key.
+//!
 //! Source: "Requirements File Format" in pip's reference.
 
 use std::collections::BTreeSet;
