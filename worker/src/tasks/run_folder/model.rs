@@ -6,8 +6,7 @@ use std::sync::Arc;
 use api::protocol::events::ModelArtifact;
 use api::{Generation, Name};
 use sha2::{Digest, Sha256};
-use store::{FileLocator, FileTree, StoreError, TreeEntry, keys};
-use tracing::warn;
+use store::{FileLocator, FileTree, Store, StoreError, TreeEntry, keys};
 
 use super::layout::{FolderLayout, LayoutPart};
 use super::listing::FolderListing;
@@ -103,11 +102,8 @@ impl RunFolderLease {
 
         // `cluster run --local` reports this folder as the model, so its symlinks must not point to
         // files that vanish with the process.
-        if store.folder().is_some()
-            && !layout.model().is_symlink()
-            && let Err(error) = tree.restore_with_original_names(store, &layout.model(), true).await
-        {
-            warn!(%task, %error, "cannot complete this host's copy of a model");
+        if store.folder().is_some() && !layout.model().is_symlink() {
+            complete_local_copy(&tree, store, &layout.model()).await?;
         }
 
         // The empty files were still saved, since they may belong to a model that another host
@@ -138,5 +134,41 @@ impl RunFolderLease {
             serving_problem,
             ..ModelArtifact::default()
         }))
+    }
+}
+
+/// Makes `folder` hold all files of the saved model.
+async fn complete_local_copy(
+    tree: &FileTree,
+    store: &Store,
+    folder: &Path,
+) -> Result<(), StoreError> {
+    // Never report an error of the store, after which the model is saved again: the folder may have
+    // lost a link by now.
+    tree.restore_with_original_names(store, folder, true).await.map_err(|error| StoreError::Host {
+        path: folder.display().to_string(),
+        problem: format!(
+            "cannot complete this host's copy of the model: {error}; expected a writable folder \
+             with room for the files that its links lead to"
+        ),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use api::config::StoreSection;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn an_incomplete_local_copy_is_an_error_that_is_not_retried() {
+        let root = tempfile::tempdir().expect("a folder");
+        let uri = format!("file://{}", root.path().display());
+        let store = Store::open(&StoreSection::default(), &uri).expect("opens");
+        let folder = root.path().join("model");
+        std::fs::write(&folder, "not a folder").expect("written");
+
+        let result = complete_local_copy(&FileTree::default(), &store, &folder).await;
+        assert!(matches!(result, Err(StoreError::Host { .. })), "{result:?}");
     }
 }
