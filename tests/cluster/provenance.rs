@@ -6,6 +6,7 @@ use std::process::Command;
 
 use serde_json::{Value, json};
 
+use crate::common::host::lacks_user_namespaces;
 use crate::common::network::enter_network_namespace;
 use crate::common::{
     CommandOutput, RunningProcess, build_cli_command, cluster_up, fetch_job_status, invoke_cli,
@@ -136,6 +137,36 @@ fn a_rerun_of_changed_code_saves_its_changes_as_output() {
     for name in ["log.csv", "data/old.csv", "new.csv"] {
         assert_eq!(read(&saved.join(name)), "rerun\n");
     }
+    cluster_process.stop();
+}
+
+#[test]
+fn a_rerun_does_not_write_through_a_symlink_out_of_its_folder() {
+    if lacks_user_namespaces() {
+        return;
+    }
+    let scratch_dir = new_scratch_dir();
+    let folder = scratch_dir.canonicalize().expect("a folder");
+    let [project, results, dir] = ["project", "results", "cluster"].map(|name| folder.join(name));
+    let write = |name: &str, text: &str| fs::write(project.join(name), text).expect("written");
+    fs::create_dir(&project).expect("created");
+    fs::create_dir(&results).expect("created");
+    std::os::unix::fs::symlink(&results, project.join("results")).expect("linked");
+    write("results/loss.csv", "mine");
+    write("train.sh", "if [ -e again ]; then echo rerun > results/loss.csv; fi");
+
+    let cluster_process = cluster_up(&dir, &[]);
+    wait_for_workers(&dir, 1);
+    run_cli_in(&project, &dir, "run --name first -- sh train.sh").expect_code(0);
+
+    write("again", "");
+    write("train.sh", "true");
+    run_cli_in(&project, &dir, "rerun first --name second --follow").expect_code(0);
+    let read = |folder: &Path| fs::read_to_string(folder.join("loss.csv")).expect("a file");
+    assert_eq!(read(&results), "mine");
+
+    let saved = dir.join("worker-w1/runs/second/saved/output/changed-files/linked");
+    assert_eq!(read(&saved.join(results.strip_prefix("/").expect("absolute"))), "rerun\n");
     cluster_process.stop();
 }
 

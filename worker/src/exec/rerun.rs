@@ -1,15 +1,15 @@
 //! Keeps a rerun from changing the user's folder, and saves the files that it writes as output.
 //!
 //! A rerun of changed code works in a copy of that code, with links to the other files of the
-//! user's folder. An overlay on that folder catches the writes through these links. If the host
-//! allows no overlay, copies replace the links. A project's user who cannot write to the folder
-//! needs neither.
+//! user's folder. An overlay on that folder catches the writes through these links, and the folders
+//! that the user's own symlinks lead to get overlays too. If the host allows no overlay, copies
+//! replace the links. A project's user who cannot write to the folder needs neither.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File, Metadata};
 use std::io::{self, Read};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, symlink};
-use std::path::{Path, PathBuf};
+use std::path::{Component, Path, PathBuf};
 
 use api::display::format_bytes;
 use nix::unistd::{AccessFlags, access};
@@ -22,6 +22,10 @@ use crate::paths::fd_path;
 
 /// The subfolder of the output that receives the changed files.
 const OUTPUT_SUBFOLDER: &str = "changed-files";
+/// The subfolder of [`OUTPUT_SUBFOLDER`] for files outside the user's folder, by absolute path.
+const LINKED_SUBFOLDER: &str = "linked";
+/// Devices, sockets and shared memory do not work through an overlay.
+const SYSTEM_DIRS: [&str; 4] = ["/dev", "/proc", "/run", "/sys"];
 const START_FILE: &str = "start.json";
 /// The worker reads no more of [`START_FILE`], because the program can replace it.
 const MAX_START_BYTES: u64 = 256 << 20;
@@ -52,6 +56,8 @@ struct StartState {
     user_folder: PathBuf,
     /// The versions of the working folder's files, by relative path.
     files: BTreeMap<String, FileVersion>,
+    /// The folders outside the user's folder that have an overlay.
+    linked_folders: Vec<PathBuf>,
 }
 
 /// A file's size, and its modification time in seconds and nanoseconds.
@@ -69,10 +75,15 @@ impl RerunFolders {
 
         let links = self.find_links();
         let is_read_only = self.is_jailed && access(&self.user_folder, AccessFlags::W_OK).is_err();
-        if !is_read_only && !links.is_empty() && !self.mount_overlay()? {
-            self.replace_with_copies(&links, MAX_COPIED_BYTES)?;
+        let mut linked_folders = Vec::new();
+        if !is_read_only && !links.is_empty() {
+            if self.mount_overlay(&self.user_folder, &self.changes_dir)? {
+                linked_folders = self.protect_link_targets()?;
+            } else {
+                self.replace_with_copies(&links, MAX_COPIED_BYTES)?;
+            }
         }
-        self.record_start()
+        self.record_start(linked_folders)
     }
 
     /// Returns the relative paths of the links into the user's folder.
@@ -89,9 +100,64 @@ impl RerunFolders {
         self.passthrough_dirs.iter().filter_map(|path| path.canonicalize().ok()).collect()
     }
 
-    /// Returns false if the host allows no overlay on the user's folder.
-    fn mount_overlay(&self) -> io::Result<bool> {
-        let Ok(folder) = self.user_folder.canonicalize() else { return Ok(false) };
+    /// Catches the writes through symlinks that lead out of the user's folder. A target that cannot
+    /// have an overlay becomes read-only. Returns the folders that have one.
+    fn protect_link_targets(&self) -> io::Result<Vec<PathBuf>> {
+        let mut linked_folders = Vec::new();
+        for target in self.find_link_targets()? {
+            let changes_dir = linked_changes_dir(&self.changes_dir, linked_folders.len());
+            if target.is_dir() && self.mount_overlay(&target, &changes_dir)? {
+                linked_folders.push(target);
+            } else {
+                namespace::make_read_only(&target)?;
+            }
+        }
+        Ok(linked_folders)
+    }
+
+    /// Returns the outermost paths outside the user's folder that its symlinks lead to. A file's
+    /// folder stands for it where possible, because a dataset may have a link for every file.
+    fn find_link_targets(&self) -> io::Result<Vec<PathBuf>> {
+        let folder = self.user_folder.canonicalize()?;
+        let mut exempt_dirs = self.resolved_passthrough_dirs();
+        exempt_dirs.extend(SYSTEM_DIRS.map(PathBuf::from));
+        exempt_dirs.extend(self.source_dir.canonicalize().ok());
+        exempt_dirs.extend(self.changes_dir.canonicalize().ok());
+        let temp_dir = std::env::temp_dir();
+
+        let is_skipped = |name: &Path| {
+            let path = folder.join(name);
+            name.ends_with(".git") || is_tool_folder(&path) || exempt_dirs.contains(&path)
+        };
+        // A mount must not hide the user's folder, or a folder that other processes share.
+        let can_cover = |path: &Path| {
+            let overlaps = |other: &PathBuf| path.starts_with(other) || other.starts_with(path);
+            !overlaps(&folder) && !exempt_dirs.iter().any(overlaps) && !temp_dir.starts_with(path)
+        };
+
+        let mut targets = BTreeSet::new();
+        let entries = list_entries(&folder, PathBuf::new(), &is_skipped);
+        for (name, _) in entries.iter().filter(|(_, metadata)| metadata.is_symlink()) {
+            let Ok(target) = folder.join(name).canonicalize() else { continue };
+            if !can_cover(&target) {
+                continue;
+            }
+            if target.is_dir() {
+                targets.insert(target);
+            } else if target.is_file() {
+                let parent = target.parent().filter(|parent| can_cover(parent));
+                targets.insert(parent.unwrap_or(&target).to_owned());
+            }
+        }
+
+        let mut targets = Vec::from_iter(targets);
+        targets.dedup_by(|inner, outer| inner.starts_with(&*outer));
+        Ok(targets)
+    }
+
+    /// Returns false if the host allows no overlay on `folder`.
+    fn mount_overlay(&self, folder: &Path, changes_dir: &Path) -> io::Result<bool> {
+        let Ok(folder) = folder.canonicalize() else { return Ok(false) };
         if namespace::ensure_entered().is_err() {
             return Ok(false);
         }
@@ -105,7 +171,7 @@ impl RerunFolders {
         covered_paths.dedup();
         let handles = Vec::from_iter(covered_paths.iter().map(File::open));
 
-        if namespace::plain_overlay(&[folder.as_path()], &self.changes_dir, &folder).is_err() {
+        if namespace::plain_overlay(&[folder.as_path()], changes_dir, &folder).is_err() {
             return Ok(false);
         }
         for (path, handle) in covered_paths.iter().zip(handles) {
@@ -160,10 +226,14 @@ impl RerunFolders {
         Ok(())
     }
 
-    fn record_start(&self) -> io::Result<()> {
+    fn record_start(&self, linked_folders: Vec<PathBuf>) -> io::Result<()> {
         let entries = list_entries(&self.source_dir, PathBuf::new(), &|_| false);
         let files = entries.iter().map(|(name, it)| (name.display().to_string(), version(it)));
-        let start = StartState { user_folder: self.user_folder.clone(), files: files.collect() };
+        let start = StartState {
+            user_folder: self.user_folder.clone(),
+            files: files.collect(),
+            linked_folders,
+        };
         fs::create_dir_all(&self.changes_dir)?;
         fs::write(self.changes_dir.join(START_FILE), serde_json::to_vec(&start)?)
     }
@@ -186,19 +256,33 @@ impl RerunFolders {
         start_file.take(MAX_START_BYTES).read_to_end(&mut json)?;
         let start: StartState = serde_json::from_slice(&json)?;
 
+        // Each folder with changes, the folder that it stands for, and its place in the output.
+        let saved_dir = output_dir.join(OUTPUT_SUBFOLDER);
+        let mut roots = vec![
+            (namespace::upper_dir(changes_dir), &start.user_folder, saved_dir.clone()),
+            (source_dir.to_owned(), &start.user_folder, saved_dir.clone()),
+        ];
+        for (index, folder) in start.linked_folders.iter().enumerate() {
+            // The program may have changed the list, which must not lead out of the output.
+            let names = folder.components().filter(|it| matches!(it, Component::Normal(_)));
+            let destination = saved_dir.join(LINKED_SUBFOLDER).join(PathBuf::from_iter(names));
+            let root = namespace::upper_dir(&linked_changes_dir(changes_dir, index));
+            roots.push((root, folder, destination));
+        }
+
         let mut has_saved = false;
-        for root in [namespace::upper_dir(changes_dir), source_dir.to_owned()] {
+        for (root, original, destination) in roots {
             let is_skipped = |name: &Path| {
                 name.ends_with("__pycache__")
                     || name.ends_with(".git")
-                    || [&root, &start.user_folder].iter().any(|it| is_tool_folder(&it.join(name)))
+                    || [&root, original].iter().any(|it| is_tool_folder(&it.join(name)))
             };
             for (name, metadata) in list_entries(&root, PathBuf::new(), &is_skipped) {
                 let path = root.join(&name);
                 let is_changed =
                     start.files.get(&name.display().to_string()) != Some(&version(&metadata));
                 if metadata.is_file() && is_changed && !may_be_secret(&root, &path) {
-                    copy_file(&path, &output_dir.join(OUTPUT_SUBFOLDER).join(&name))?;
+                    copy_file(&path, &destination.join(&name))?;
                     has_saved = true;
                 }
             }
@@ -210,6 +294,11 @@ impl RerunFolders {
             )
         }))
     }
+}
+
+/// Returns the folder with the overlay of the linked folder number `index`.
+fn linked_changes_dir(changes_dir: &Path, index: usize) -> PathBuf {
+    changes_dir.join(format!("linked-{index}"))
 }
 
 fn version(metadata: &Metadata) -> FileVersion {
@@ -284,7 +373,7 @@ mod tests {
         let folders = linked_folders(root.path())?;
         folders.replace_with_copies(&folders.find_links(), MAX_COPIED_BYTES)?;
         assert_eq!(folders.find_links(), [PathBuf::from(".cohort")]);
-        folders.record_start()?;
+        folders.record_start(Vec::new())?;
 
         for name in ["log.txt", "latest.csv", "data/new.csv"] {
             fs::write(folders.source_dir.join(name), "rerun")?;
@@ -310,6 +399,25 @@ mod tests {
         let folders = linked_folders(root.path())?;
         let error = folders.replace_with_copies(&folders.find_links(), 1).expect_err("too large");
         assert!(error.to_string().contains("--data"), "{error}");
+        Ok(())
+    }
+
+    #[test]
+    fn only_the_outermost_targets_outside_the_folder_are_covered() -> io::Result<()> {
+        let temp_dir = tempfile::tempdir()?;
+        let root = temp_dir.path().canonicalize()?;
+        let folders = linked_folders(&root)?;
+        fs::create_dir_all(root.join("results/old"))?;
+        fs::create_dir(root.join("images"))?;
+        fs::write(root.join("images/a.png"), "mine")?;
+        fs::write(root.join("notes.txt"), "mine")?;
+        let targets = ["results", "results/old", "images/a.png", "notes.txt", "", "/dev/null"];
+        for (index, target) in targets.into_iter().enumerate() {
+            symlink(root.join(target), folders.user_folder.join(format!("data/link-{index}")))?;
+        }
+
+        let expected = ["images", "notes.txt", "results"].map(|name| root.join(name));
+        assert_eq!(folders.find_link_targets()?, expected);
         Ok(())
     }
 }
