@@ -32,6 +32,7 @@ use crate::dataset::{Dataset, Microbatch, SampleStream};
 use crate::error::DataError;
 use crate::files::dataset_files::{Content, is_metadata, remove_unreadable_tables, select_split};
 use crate::files::earlier_rules::remove_new_compressions;
+use crate::files::limits::MAX_CHANNEL_BYTES;
 use crate::files::numbering::record_missing_shards;
 use crate::files::source::{DataSource, has_extension};
 use crate::files::walk::walk_files;
@@ -289,8 +290,9 @@ fn discover_files(
         };
     }
 
-    let mut files = skip_compressed_copies(source, walk_files(source, findings)?, findings);
+    let mut files = walk_files(source, findings)?;
     if channel.uses_earlier_rules {
+        files = skip_compressed_copies(source, files, findings);
         remove_new_compressions(&mut files);
     }
     let has_format = |format: StorageFormat| files.iter().any(|path| format.matches_file(path));
@@ -335,7 +337,27 @@ fn discover_files(
             "holds no images: expected a folder of images per class, tables or idx files",
         ));
     }
-    Ok((format, files))
+    check_compressed_copies(source, &files)?;
+    Ok((format, skip_compressed_copies(source, files, findings)))
+}
+
+/// Fails unless every `a.gz` next to `a` has the same content, as in torchvision's MNIST folder.
+fn check_compressed_copies(source: &DataSource<'_>, files: &[PathBuf]) -> Result<(), DataError> {
+    let all_paths: HashSet<PathBuf> = files.iter().cloned().collect();
+    let hash = |path: &Path| {
+        source.with_path(path).read(MAX_CHANNEL_BYTES).map(|content| blake3::hash(&content))
+    };
+    for path in files.iter().filter(|path| is_compressed_copy(path, &all_paths)) {
+        let unpacked = path.with_extension("");
+        if hash(path)? != hash(&unpacked)? {
+            return Err(source.malformed(format!(
+                "holds both `{}` and `{}`, whose contents differ: remove or rename one of them",
+                source.relative_name(&unpacked),
+                source.relative_name(path)
+            )));
+        }
+    }
+    Ok(())
 }
 
 /// Skips compressed files that have an uncompressed copy in the same folder.

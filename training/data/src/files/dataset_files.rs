@@ -252,7 +252,7 @@ fn refuse_unpacked_archives(
     for path in selected.iter().map(|file| paths[*file]) {
         let unpacked = path.with_extension("");
         if path.extension().is_some_and(|it| COMPRESSIONS.iter().any(|known| it == *known))
-            && is_named_like_corpus(path)
+            && (is_named_like_corpus(path) || has_extension(path, &["rec"]))
             && names.contains(unpacked.as_path())
         {
             return Err(source.malformed(format!(

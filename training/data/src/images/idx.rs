@@ -189,6 +189,21 @@ mod tests {
     }
 
     #[test]
+    fn a_compressed_file_is_skipped_only_if_it_is_a_copy() {
+        let images = |pixel: u8| idx_file(MAGIC_GREY, &[1, 1, 1], &[pixel]);
+        let folder = TestFolder::with_files(&[
+            ("images-idx3-ubyte", &images(1)),
+            ("images-idx3-ubyte.gz", &gzip(images(1))),
+            ("labels-idx1-ubyte", &idx_file(MAGIC_LABELS, &[1], &[0])),
+        ]);
+        assert_eq!(folder.open_image_dataset("", "train", None).expect("reads").len(), 1);
+
+        folder.write("images-idx3-ubyte.gz", gzip(images(2)));
+        let error = folder.open_image_dataset("", "train", None).expect_err("they differ");
+        assert!(error.contains("both `images-idx3-ubyte` and `images-idx3-ubyte.gz`"), "{error}");
+    }
+
+    #[test]
     fn invalid_headers_are_rejected() {
         let folder = TestFolder::with_files(&[(
             "labels-idx1-ubyte",

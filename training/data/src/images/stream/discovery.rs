@@ -155,7 +155,10 @@ pub(super) fn discover(
 
     if kind != FileKind::Image {
         files.sort_by_cached_key(|file| natural_sort_key(&display_name(reader, *file)));
-        skip_compressed_copies(reader, &mut files, findings);
+        // Otherwise, selecting the split refuses such a pair.
+        if channel.uses_earlier_rules {
+            skip_compressed_copies(reader, &mut files, findings);
+        }
     }
     let mut image_files = ImageFiles { kind, files };
     if reader.stream.file_count() > 1 {
