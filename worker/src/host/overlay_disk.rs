@@ -223,4 +223,20 @@ mod tests {
         assert!(active.exists() && unmerged.exists());
         assert!(!abandoned.exists());
     }
+
+    #[test]
+    fn changes_in_a_shared_folder_are_private_and_locked_against_cleanup() {
+        let parent = tempfile::tempdir().expect("a folder");
+        fs::set_permissions(parent.path(), Permissions::from_mode(0o1777)).expect("shared");
+        let folder = create_private_folder(parent.path(), "cohort-run-").expect("created");
+        assert_eq!(folder.metadata().expect("exists").mode() & 0o077, 0);
+
+        // `systemd-tmpfiles` cleans only the folders that it can lock.
+        let _lock = lock_against_cleanup(&folder).expect("locked");
+        assert!(!open_own_folder(&folder).expect("opens").try_lock().expect("answered"));
+
+        let link = parent.path().join("cohort-run-link");
+        std::os::unix::fs::symlink(&folder, &link).expect("linked");
+        assert!(open_own_folder(&link).is_err());
+    }
 }
