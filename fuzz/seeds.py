@@ -38,7 +38,7 @@ def seeds_from_tests() -> Seeds:
         for spec in re.findall(rb"apply pipeline \S+ (\{.*)", script.read_bytes()):
             yield "expressions", spec + b"\n[1]"
 
-    for file in [*ROOT.glob("examples/*/job.toml"), *ROOT.glob("tests/releases/settings/*/*")]:
+    for file in [*ROOT.glob("examples/*/job.toml"), ROOT / "cluster.toml"]:
         yield (
             "job_files",
             b"stop.max_steps=5\n" + re.sub(rb"(?m)^#.*\n|^\n", b"", file.read_bytes()),

@@ -19,3 +19,26 @@ fn every_operation_is_measured_over_each_transport() {
         }
     }
 }
+
+#[test]
+fn the_flags_choose_the_element_type_the_loop_and_the_hosts() {
+    let run_bench = |flags: &str| {
+        let mut bench = cluster_binary();
+        bench.args("bench collective --json --ranks 4 --sizes 4KiB --iterations 2".split(' '));
+        run(bench.args(flags.split(' ')))
+    };
+
+    for dtype in ["f32", "f64", "i64", "u8", "bf16", "f16", "i32"] {
+        let output =
+            run_bench(&format!("--dtype {dtype} --loop barrier --warmup 0")).expect_code(0);
+        let report = output.last_json();
+        assert_eq!((&report["dtype"], &report["loop"]), (&dtype.into(), &"barrier".into()));
+        let row = &report["rows"][0];
+        assert_eq!((&row["bytes"], &row["iterations"]), (&4096.into(), &2.into()), "{row}");
+    }
+
+    assert_eq!(run_bench("--hosts 4").expect_code(0).last_json()["rows"][0]["transport"], "tcp");
+    assert!(
+        run_bench("--hosts 2 --transport shm").expect_code(2).stderr.contains("--transport auto")
+    );
+}

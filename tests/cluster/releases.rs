@@ -268,6 +268,14 @@ fn the_folder_of_db08755_opens_with_its_projects_images_and_backups() {
 }
 
 #[test]
+fn the_folder_of_749135a6_opens_with_its_projects_images_and_backups() {
+    let folder = &*new_scratch_dir();
+    unpack_release("749135a6", folder);
+    copy_data_to_original_dir(folder);
+    check_upgraded_cluster(folder);
+}
+
+#[test]
 fn a_team_of_a4043d3_keeps_its_keys_and_programs() {
     let Some(python) = find_python("COHORT_MOTO_SERVER") else { return };
     let Some(_network) = enter_network_namespace() else { return };

@@ -53,14 +53,14 @@ mod metrics;
 mod models;
 mod monitor;
 mod notebook;
-#[cfg(test)]
-mod offered;
 mod packages;
 mod pipeline;
 mod plan;
 mod profile;
 mod queue;
 mod record_lookup;
+#[cfg(test)]
+mod reference_page;
 mod registry;
 mod renewal;
 mod rerun;

@@ -1,11 +1,8 @@
-//! Tests that the command-line interface matches two files: docs/reference/commands.md, and
-//! tests/releases/offered.txt, which lists every command and flag so that none is removed by
-//! accident.
+//! Generates docs/reference/commands.md from the command-line definitions, and checks that it is
+//! current.
 
-#[path = "../../../../tests/cluster/offered/list.rs"]
-mod list;
-
-use std::collections::BTreeSet;
+#[path = "../../../../tests/cluster/reference_pages/golden.rs"]
+mod golden;
 
 use clap::{Arg, Command};
 
@@ -46,29 +43,6 @@ fn flag_spellings(arg: &Arg) -> Vec<String> {
     let shorts = arg.get_short().into_iter().chain(arg.get_all_short_aliases().unwrap_or_default());
     let longs = arg.get_long().into_iter().chain(arg.get_all_aliases().unwrap_or_default());
     shorts.map(|short| format!("-{short}")).chain(longs.map(|long| format!("--{long}"))).collect()
-}
-
-#[test]
-fn no_command_flag_or_value_disappears() {
-    let mut entries = BTreeSet::new();
-    for (name, _, arguments) in visible_commands() {
-        for arg in arguments {
-            // The name of a positional argument may change, but its position may not.
-            let position = arg.get_index().map(|index| format!("<{index}>"));
-            for flag in flag_spellings(&arg).into_iter().chain(position) {
-                for value in arg.get_possible_values() {
-                    let values = value.get_name_and_aliases();
-                    entries.extend(values.map(|value| format!("{name} {flag} = {value}")));
-                }
-                entries
-                    .extend(arg.get_env().map(|env| format!("{name} {flag} ${}", env.display())));
-                entries.insert(format!("{name} {flag}"));
-            }
-        }
-        entries.insert(name);
-    }
-
-    list::assert_items_match("command", &entries);
 }
 
 /// Formats help text on one line and restores the final period, which clap removes.
@@ -144,5 +118,5 @@ fn command_reference_page_is_up_to_date() {
         }
     }
 
-    list::assert_page_is_current("docs/reference/commands.md", &page);
+    golden::assert_page_is_current("docs/reference/commands.md", &page);
 }

@@ -19,7 +19,7 @@ fn every_command_operation_and_route_obeys_the_roles() {
 
     let mut script_command = Command::new(python);
     script_command
-        .arg(repo_path("tests/cluster/offered/permissions.py"))
+        .arg(repo_path("tests/cluster/permissions/permissions.py"))
         .arg(cluster_binary().get_program());
     script_command
         .arg(&*folder)

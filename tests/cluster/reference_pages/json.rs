@@ -1,5 +1,4 @@
-//! Checks that no command loses a field of its `--json` output, and generates
-//! docs/reference/json.md.
+//! Runs every command with `--json`, and generates docs/reference/json.md from the fields.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -8,9 +7,9 @@ use std::path::Path;
 use nix::sys::signal::Signal;
 use serde_json::Value;
 
+use super::golden::assert_page_is_current;
 use super::json_fields::FieldCollector;
 use super::json_reference::render_reference_page;
-use super::list;
 use crate::common::{
     CommandOutput, RunningProcess, build_cli_command, eventually, fetch_job_status,
     new_scratch_dir, repo_path, wait_for_workers, write_small_job,
@@ -514,7 +513,7 @@ fn strip_timing_dependent_fields(flight_output: CommandOutput) -> CommandOutput 
 }
 
 #[test]
-fn no_json_field_is_removed_and_the_reference_is_current() {
+fn json_reference_page_is_up_to_date() {
     let folder = new_scratch_dir();
     write_small_job(&folder, "");
     fs::create_dir(folder.join("digits")).expect("a folder");
@@ -569,16 +568,17 @@ fn no_json_field_is_removed_and_the_reference_is_current() {
     collector.run_encryption_commands();
     collector.run_standalone_commands();
 
-    list::assert_items_match("json", &collector.field_paths);
-    list::assert_page_is_current(
+    assert_page_is_current(
         "docs/reference/json.md",
         &render_reference_page(&collector.field_paths),
     );
 
-    let commands = list::read_items("command");
-    let commands =
-        commands.iter().filter(|item| !item.contains(['<', '=']) && !item.contains(" -"));
-    let commands: Vec<&str> = commands.filter_map(|item| item.strip_prefix("cluster ")).collect();
+    let commands_page = fs::read_to_string(repo_path("docs/reference/commands.md")).expect("read");
+    let commands: Vec<&str> = commands_page
+        .lines()
+        .filter_map(|line| line.strip_prefix("## `cluster ")?.strip_suffix('`'))
+        .collect();
+    assert!(commands.contains(&"jobs"), "{commands:?}");
     for name in commands.iter().filter(|name| !UNCHECKED_COMMANDS.contains(name)) {
         let name = COMMAND_ALIASES.iter().find(|it| it.0 == *name).map_or(*name, |it| it.1);
         let belongs_to_command = |item: &String| {

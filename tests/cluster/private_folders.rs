@@ -1,5 +1,5 @@
-//! Tests scripts that assume a shared working directory. Each run has a private working directory,
-//! but runs can still pass files to each other without any flag.
+//! Tests the private working folders of trials and scheduled runs: which version of a file stays,
+//! and what the jobs that a run starts can see.
 
 use std::fs;
 use std::path::PathBuf;
@@ -114,64 +114,12 @@ fn a_restarted_trial_finds_its_own_checkpoint() {
 }
 
 #[test]
-fn trials_that_wait_for_a_marker_get_the_data_but_no_checkpoint() {
-    if lacks_user_namespaces() {
-        return;
-    }
-
+fn a_trial_does_not_see_the_new_files_of_other_trials() {
     let environment = TestEnvironment::new(
-        "if [ $1 = 1 ]; then
-             mkdir data; echo rows > data/x.csv; echo 1 > last.pt; echo 1 >> log; touch data/ready
-             await ../signals/received
-         else
-             await data/ready; touch ../signals/received
-             test $(cat data/x.csv) = rows; test ! -e last.pt; echo $1 >> log
-         fi; echo score$1",
-    );
-    environment.run_shell("touch log");
-    let stderr = environment.tune("--param x=1,2,3 --minimize score --parallel 2").stderr;
-
-    for trial in ["s-t002", "s-t003"] {
-        let log = environment.expect_success(trial);
-        assert!(log.contains("does not get `last.pt` from `s-t001`"), "{log}");
-    }
-    assert!(!stderr.contains("warning"), "{stderr}");
-    assert_eq!(
-        environment.run_shell("ls data; cat data/x.csv last.pt; sort log"),
-        "ready x.csv rows 1 1 2 3"
-    );
-}
-
-#[test]
-fn a_trial_does_not_receive_files_that_it_does_not_poll_for() {
-    if lacks_user_namespaces() {
-        return;
-    }
-
-    // Trial 2 polls for `first`, so the worker copies that file from trial 1. By then the worker
-    // could also have copied `done`, which must stay absent.
-    let environment = TestEnvironment::new(
-        "test ! -e done
-         if [ $1 = 1 ]; then touch -d yesterday first; else await first; fi
-         test ! -e done; test ! -e result
-         echo $1 > result; touch done; echo score$1",
+        "test ! -e done; test ! -e result; echo $1 > result; touch done; echo score$1",
     );
     environment.tune("--param x=1,2 --minimize score");
     environment.expect_success("s-t002");
-}
-
-#[test]
-fn a_trial_that_lists_the_folder_sees_a_marker_appear_and_disappear() {
-    let environment = TestEnvironment::new(
-        "if [ $1 = 1 ]; then touch lock; await ../signals/seen; rm lock; else
-             until ls | grep lock; do sleep 0.05; done; touch ../signals/seen
-             while [ -e lock ]; do sleep 0.05; done
-         fi; echo score$1",
-    );
-    environment.tune("--param x=1,2 --minimize score --parallel 2");
-    environment.expect_success("s-t002");
-
-    assert_eq!(environment.run_shell("ls"), "script.sh");
 }
 
 #[test]

@@ -12,13 +12,11 @@ pub fn render_reference_page(field_paths: &BTreeSet<String>) -> String {
 
     let mut page = "# Fields of `--json`\n\n\
         Generated from the output of real commands. With `--json`, a command prints one JSON document per line.\n\
-        Later releases may add fields, but keep all that are listed here.\n\n\
+        Later releases may add fields.\n\n\
         - `[]` stands for the items of a list, and `*` for any key, such as the name of a metric.\n\
         - A field can be `null` or absent if it does not apply. Fields that only appear after a failure, or\n  \
           depending on timing, are not listed.\n\
-        - A `status` event has the same nested fields as `status` in `cluster job`.\n\
-        - `spec.parallel.reduction` (always `deterministic`), `spec.recovery.join_behind_above` (always `null`) and\n  \
-          the `labels` of a worker (always empty) are only there for scripts of earlier releases.\n"
+        - A `status` event has the same nested fields as `status` in `cluster job`.\n"
         .to_owned();
 
     for (command, objects) in commands {

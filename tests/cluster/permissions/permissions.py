@@ -15,6 +15,7 @@ import shlex
 import subprocess
 import sys
 import time
+import tomllib
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
@@ -59,10 +60,24 @@ DESTRUCTIVE_REQUESTS = re.compile(
 # The record that each row marked with `+` creates.
 CREATED_RECORDS = {
     "apply": "alarm zz-alarm",
-    "Cluster.Deploy": "endpoint zz-endpoint",
     "model-group": "model-group zz-group",
     "notebook": "notebook zz-notebook",
     "pipeline save": "pipeline zz-pipeline",
+}
+# The tables in frontends/sagemaker/src/members of the services whose rows are named after operations.
+AWS_SERVICE_OF_TABLE = {
+    "application-autoscaling": "application-autoscaling",
+    "athena": "athena",
+    "cloudwatch": "monitoring",
+    "codebuild": "codebuild",
+    "ecr": "ecr",
+    "iam": "iam",
+    "logs": "logs",
+    "sagemaker": "sagemaker",
+    "sagemaker-metrics": "sagemaker",
+    "sagemaker-runtime": "sagemaker",
+    "sns": "sns",
+    "sts": "sts",
 }
 BROKEN_ROW_PREFIX = "the row is wrong, or its answer does not come: "
 FLOW = "[source]\nuri = 's3://zz-bucket/KEY'"
@@ -316,26 +331,30 @@ def read_table():
 
 
 def check_table_is_complete(rows):
-    """Asserts that every public command, route and record kind has a row."""
+    """Asserts that every command, gRPC method, AWS operation, console route and record kind has a row."""
 
     def read_source(path):
         return (ROOT / path).read_text()
 
     required_rows = {f"kind {kind}" for kind in KINDS}
-    public_interface = read_source("tests/releases/offered.txt")
     commands = re.findall(
-        r"^command cluster ([a-z][a-z0-9-]*(?: [a-z][a-z0-9-]*)*)$", public_interface, re.MULTILINE
+        r"^## `cluster (.+)`$", read_source("docs/reference/commands.md"), re.MULTILINE
     )
     groups = {command.rpartition(" ")[0] for command in commands}
     required_rows |= {f"cli {command}" for command in commands if command not in groups}
 
-    required_rows |= set(re.findall(r"^route (aws .*|grpc [\w.]+)", public_interface, re.MULTILINE))
-    for method, path in re.findall(
-        r"^route http coordinator (\w+) (\S+)$", public_interface, re.MULTILINE
-    ):
-        is_mlflow = path.startswith("/api/2.0/")
-        frontend = "mlflow" if is_mlflow else "http"
-        required_rows.add(f"{frontend} {method} {path.removeprefix('/api/2.0/')}")
+    for proto in (ROOT / "api/proto").glob("*.proto"):
+        for service, body in re.findall(r"(?ms)^service (\w+) \{(.*?)^\}", proto.read_text()):
+            methods = re.findall(r"(?m)^ *rpc (\w+)", body)
+            required_rows |= {f"grpc {service}.{method}" for method in methods}
+
+    for table, service in AWS_SERVICE_OF_TABLE.items():
+        members = tomllib.loads(read_source(f"frontends/sagemaker/src/members/{table}.toml"))
+        required_rows |= {
+            f"aws {service} {operation}"
+            for operation in members["operations"]
+            if table != "sagemaker" or operation in SAGEMAKER_API_MODEL["operations"]
+        }
 
     names = re.findall(
         r'Self::\w+[^=\n]* => "([a-z-]+)"', read_source("api/src/protocol/command.rs")
