@@ -8,6 +8,7 @@ use std::process::Command;
 use serde_json::Value;
 
 use crate::common::host::lacks_user_namespaces;
+use crate::common::lease::with_long_lease;
 use crate::common::{
     CommandOutput, RunningProcess, ScratchDir, assert_output_contains, binary_under_test,
     build_cli_command, cluster_binary, invoke_cli_json, invoke_cli_ok, new_scratch_dir, repo_path,
@@ -66,7 +67,7 @@ impl RestrictedCluster {
         let mut command = Command::new("python3");
         command.arg(repo_path("tests/cluster/capabilities/restricted_host.py")).arg(kind);
         let config_file = folder.join("cluster.toml");
-        fs::write(&config_file, settings).expect("written");
+        fs::write(&config_file, with_long_lease(settings)).expect("written");
         command.arg(up.get_program()).args(up.get_args()).arg("--config").arg(config_file);
         for (name, value) in up.get_envs() {
             match value {

@@ -3,6 +3,7 @@
 
 use std::path::{Path, PathBuf};
 
+use crate::common::lease::with_long_lease;
 use crate::common::{
     CommandOutput, RunningProcess, ScratchDir, eventually, fetch_job_status, free_ports,
     invoke_cli, new_scratch_dir, roles, spawn_cli, submit, wait_for_workers, write_small_job,
@@ -40,7 +41,7 @@ fn write_config(folder: &Path, name: &str, port: u16, settings: HostSettings<'_>
     }
 
     let path = folder.join(format!("{name}.toml"));
-    std::fs::write(&path, text).expect("written");
+    std::fs::write(&path, with_long_lease(&text)).expect("written");
     path
 }
 

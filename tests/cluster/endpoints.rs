@@ -4,6 +4,7 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Instant;
 
+use crate::common::lease::{SHORT_LEASE, set_lease};
 use crate::common::{
     WAIT_TIMEOUT, cluster_up_with_slots, eventually, free_ports, invoke_cli_json, new_scratch_dir,
     roles, try_send_http_request, wait_for_workers, write_small_job,
@@ -88,13 +89,10 @@ fn no_request_fails_when_a_host_and_the_leader_die() {
             let http_section = format!("[http]\nlisten = \"127.0.0.1:{}\"\n", http_ports[node - 1]);
             let name = format!("c{node}");
             let coordinator_addresses = ("127.0.0.1", ports);
-            roles::start_coordinator(&roles::write_config(
-                folder,
-                &name,
-                node,
-                coordinator_addresses,
-                &http_section,
-            ))
+            let config =
+                roles::write_config(folder, &name, node, coordinator_addresses, &http_section);
+            set_lease(&config, SHORT_LEASE);
+            roles::start_coordinator(&config)
         })
         .collect();
 

@@ -25,6 +25,7 @@ use std::sync::LazyLock;
 
 use serde_json::Value;
 
+use crate::common::lease::with_long_lease;
 use crate::common::{CommandOutput, submit_local};
 
 /// A built-in model with a tiny job: 3 steps of 4 samples in 4 lanes (fixed partitions of the
@@ -98,7 +99,8 @@ impl TinyModel {
 pub fn with_gpus<'a>(command: &'a mut Command, folder: &Path, gpus: u32) -> &'a mut Command {
     let config = folder.join("gpus.toml");
     with_mock_libraries(command, folder);
-    std::fs::write(&config, format!("[worker]\ngpus = {gpus}\n")).expect("written");
+    std::fs::write(&config, with_long_lease(&format!("[worker]\ngpus = {gpus}\n")))
+        .expect("written");
     command.env("COHORT_CONFIG", config)
 }
 

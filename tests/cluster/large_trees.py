@@ -7,6 +7,7 @@ import sys
 
 sys.dont_write_bytecode = True
 from streaming import (
+    LONG_LEASE,
     MIB,
     GeneratedObject,
     aws_client,
@@ -149,7 +150,7 @@ def sagemaker_jobs():
 
 
 def fetched_bytes():
-    (folder / "cluster.toml").write_text(server.cluster_settings())
+    (folder / "cluster.toml").write_text(LONG_LEASE + server.cluster_settings())
     cluster.start_local("--config", "cluster.toml", "--workers=2", "--slots=1")
 
     # Long cells make a large table that is quick to parse.

@@ -10,11 +10,14 @@ use nix::unistd::Pid;
 use serde_json::Value;
 use worker::procfs;
 
+use crate::common::lease::{SHORT_LEASE, set_lease};
 use crate::common::{
     RunningProcess, build_cli_command, eventually, free_ports, invoke_cli_json, new_scratch_dir,
     repo_path, roles, run, spawn_cli, wait_for_workers,
 };
 use crate::sagemaker::{find_python, run_client_script};
+
+const MEMORY_LIMIT: &str = "256MiB";
 
 /// Coordinator processes, and a mock Hugging Face Hub that never responds, so that importing the
 /// model `remote` blocks.
@@ -27,13 +30,20 @@ struct ImportCluster {
 
 impl ImportCluster {
     fn start(folder: &Path, coordinator_count: usize) -> Option<Self> {
-        Self::start_with_memory_limit(folder, coordinator_count, "256MiB")
+        Self::start_with(folder, coordinator_count, MEMORY_LIMIT, |_| ())
     }
 
-    fn start_with_memory_limit(
+    /// Starts one coordinator, which runs imports itself after waiting one lease for a worker.
+    fn start_without_workers(folder: &Path, memory_limit: &str) -> Option<Self> {
+        Self::start_with(folder, 1, memory_limit, |config| set_lease(config, SHORT_LEASE))
+    }
+
+    /// `edit_config` changes each coordinator's cluster.toml before the start.
+    fn start_with(
         folder: &Path,
         coordinator_count: usize,
         memory_limit: &str,
+        edit_config: impl Fn(&Path),
     ) -> Option<Self> {
         let python = find_python("COHORT_MOTO_SERVER")?;
         roles::create_certificates(folder);
@@ -52,11 +62,12 @@ impl ImportCluster {
                 http_config,
             );
             let text = fs::read_to_string(&path).expect("read");
-            let text = text.replace(
-                "[coordinator]\n",
-                &format!("[coordinator]\ntask_memory = \"{memory_limit}\"\n"),
+            // A test fails if the leader changes, so a busy machine must not cause an election.
+            let settings = format!(
+                "[coordinator]\ntask_memory = \"{memory_limit}\"\nelection_timeout = \"3s\"\n"
             );
-            fs::write(&path, text).expect("written");
+            fs::write(&path, text.replace("[coordinator]\n", &settings)).expect("written");
+            edit_config(&path);
 
             let coordinator = cluster.start_process(&path, &["coordinator"]);
             cluster.coordinators.push(coordinator);
@@ -154,7 +165,7 @@ fn an_out_of_memory_import_fails_without_affecting_the_coordinators() {
 #[test]
 fn a_model_cannot_override_the_hub_host() {
     let folder = &*new_scratch_dir();
-    let Some(cluster) = ImportCluster::start(folder, 1) else { return };
+    let Some(cluster) = ImportCluster::start_without_workers(folder, MEMORY_LIMIT) else { return };
     let other_host = TcpListener::bind("127.0.0.1:0").expect("bound");
     let url = format!("http://{}", other_host.local_addr().expect("bound"));
     let script = repo_path("tests/cluster/sagemaker/heavy.py");
@@ -181,7 +192,7 @@ fn a_model_cannot_override_the_hub_host() {
 fn a_task_with_too_little_memory_for_its_threads_fails() {
     for memory_limit in ["8B", "16MiB", "24MiB"] {
         let folder = &*new_scratch_dir();
-        let Some(cluster) = ImportCluster::start_with_memory_limit(folder, 1, memory_limit) else {
+        let Some(cluster) = ImportCluster::start_without_workers(folder, memory_limit) else {
             return;
         };
         cluster.create_models("greedy");
@@ -222,7 +233,9 @@ fn an_import_runs_on_a_worker_without_a_free_slot_and_fails_when_it_is_killed_to
 #[test]
 fn without_a_worker_an_import_runs_in_a_child_that_exits_with_its_coordinator() {
     let folder = &*new_scratch_dir();
-    let Some(mut cluster) = ImportCluster::start(folder, 1) else { return };
+    let Some(mut cluster) = ImportCluster::start_without_workers(folder, MEMORY_LIMIT) else {
+        return;
+    };
     cluster.create_models("plain");
     let status = cluster.wait_for_import("plain");
     assert!(status["imported"].is_object(), "{status}");

@@ -18,16 +18,15 @@ use coordinator_core::kinds::flow::{Flow, FlowSpec};
 use tokio::runtime::Runtime;
 use tokio_util::sync::CancellationToken;
 
+use crate::common::lease::set_lease;
 use crate::common::{
     CommandOutput, RunningProcess, cluster_binary, cluster_up_with_config, eventually,
     fetch_job_status, flip_a_byte, free_ports, invoke_cli, invoke_cli_json, new_scratch_dir, roles,
     run, spawn_cli, submit, wait_for_workers, write_small_job,
 };
 
-/// Triggers snapshots and archiving early. The long lease keeps workers from expiring on a busy
-/// machine.
-const COORDINATOR_SETTINGS: &str =
-    "snapshot_entries = 50\narchive_after = \"1s\"\nworker_lease = \"1m\"\n";
+/// Triggers snapshots and archiving early.
+const COORDINATOR_SETTINGS: &str = "snapshot_entries = 50\narchive_after = \"1s\"\n";
 
 /// Local hosts that share certificates and a store. Coordinator `N` listens on the `N`th port.
 pub struct CoordinatorHosts<'a> {
@@ -58,6 +57,8 @@ impl<'a> CoordinatorHosts<'a> {
         let config_toml = config_toml
             .replace("members = []\n", &format!("members = [{members}]\n{COORDINATOR_SETTINGS}"));
         fs::write(&path, config_toml).expect("written");
+        // Many processes compete with the worker while coordinators are replaced.
+        set_lease(&path, "1m");
         path
     }
 

@@ -4,6 +4,7 @@
 use std::path::Path;
 use std::process::Command;
 
+use crate::common::lease::{SHORT_LEASE, set_lease};
 use crate::common::{
     RunningProcess, cluster_binary, eventually, fetch_job_status, free_ports, invoke_cli_json,
     new_scratch_dir, roles, spawn_cli, submit, train_reference_digest, wait_for_workers,
@@ -107,6 +108,7 @@ fn a_partitioned_worker_rejoins_and_the_weights_are_bit_identical() {
     let port = free_ports(1)[0];
     let outer_address = &namespace.addresses[0];
     let client_config = roles::write_config(folder, "c1", 1, (outer_address, &[port]), "");
+    set_lease(&client_config, SHORT_LEASE);
     let _coordinator = roles::start_coordinator(&client_config);
     let _outer_worker = start_worker(folder, "near", &namespace, port, false);
     let _inner_worker = start_worker(folder, "far", &namespace, port, true);

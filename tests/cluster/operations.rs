@@ -10,6 +10,7 @@ use std::process::Command;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::{Value, json};
 
+use crate::common::lease::{SHORT_LEASE, set_lease};
 use crate::common::roles::{create_certificates, start_coordinator, start_worker, write_config};
 use crate::common::{
     RunningProcess, build_cli_command, cluster_up, eventually, free_ports, invoke_cli,
@@ -20,7 +21,7 @@ fn read_repository_file(path: &str) -> String {
     fs::read_to_string(repo_path(path)).expect("readable")
 }
 
-/// Writes a coordinator config in which a new leader waits only briefly for workers to reconnect.
+/// Writes a coordinator config in which a leader waits only briefly for silent or absent workers.
 fn write_coordinator_config(folder: &Path, node: usize, ports: &[u16], http_port: u16) -> PathBuf {
     let http_settings = format!("[http]\nlisten = \"127.0.0.1:{http_port}\"\n");
     let config =
@@ -28,6 +29,7 @@ fn write_coordinator_config(folder: &Path, node: usize, ports: &[u16], http_port
     let text = fs::read_to_string(&config).expect("written");
     fs::write(&config, text.replace("[coordinator]\n", "[coordinator]\ngrace_period = \"3s\"\n"))
         .expect("written");
+    set_lease(&config, SHORT_LEASE);
     config
 }
 

@@ -7,6 +7,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use crate::common::lease::{SHORT_LEASE, set_lease};
 use crate::common::{
     RunningProcess, cluster_up_with_slots, eventually, fetch_job_status, flip_a_byte, free_ports,
     invoke_cli, invoke_cli_json, new_scratch_dir, repo_path, roles, run, submit, submit_local,
@@ -395,6 +396,7 @@ fn a_paused_coordinator_does_not_expire_its_workers() {
     roles::create_certificates(folder);
     let ports = free_ports(1);
     let config = roles::write_config(folder, "n1", 1, ("127.0.0.1", &ports), "");
+    set_lease(&config, SHORT_LEASE);
     let coordinator = roles::start_coordinator(&config);
     let _workers = ["w1", "w2"].map(|name| roles::start_worker(folder, name, 1, &ports));
     wait_for_workers(&config, 2);

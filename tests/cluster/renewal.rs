@@ -11,6 +11,7 @@ use std::sync::{Arc, Mutex};
 
 use serde_json::{Value, json};
 
+use crate::common::lease::set_lease;
 use crate::common::roles::{create_certificates, start_coordinator, write_config};
 use crate::common::{
     CommandOutput, RunningProcess, assert_no_file_contains, assert_output_contains,
@@ -114,9 +115,10 @@ impl<'a> TestHosts<'a> {
         for file in CREDENTIAL_FILES {
             text = text.replace(&format!("/tls/{file}"), &format!("/files-{host}/{file}"));
         }
-        let settings =
-            format!("[coordinator]\nworker_lease = \"9s\"\n{}", self.coordinator_settings);
+        let settings = format!("[coordinator]\n{}", self.coordinator_settings);
         fs::write(&path, text.replace("[coordinator]\n", &settings)).expect("written");
+        // Workers look for renewed credentials with each heartbeat.
+        set_lease(&path, "9s");
         path
     }
 

@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 
 use serde_json::Value;
 
+use crate::common::lease::{SHORT_LEASE, set_lease};
 use crate::common::{
     RunningProcess, eventually, fetch_job_status, free_ports, invoke_cli_ok, new_scratch_dir,
     roles, run, submit, submit_local, train_reference_digest, wait_for_leader, write_small_job,
@@ -40,6 +41,7 @@ impl ElasticJob {
         roles::create_certificates(folder);
         let http = "[http]\nlisten = \"127.0.0.1:0\"\n";
         let config = roles::write_config(folder, "n1", 1, ("127.0.0.1", &ports), http);
+        set_lease(&config, SHORT_LEASE);
         let coordinator = roles::start_coordinator(&config);
         wait_for_leader(&config);
 

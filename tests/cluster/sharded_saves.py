@@ -20,6 +20,7 @@ from werkzeug.serving import make_server
 sys.dont_write_bytecode = True
 from streaming import (
     JOB,
+    LONG_LEASE,
     GeneratedObject,
     aws_client,
     cluster,
@@ -61,7 +62,7 @@ class BucketStore:
 
         s3_settings = server.cluster_settings().replace(server.url, url)
         (folder / "cluster.toml").write_text(
-            f"[store]\nuri = 's3://store'\n{s3_settings}{settings}"
+            f"{LONG_LEASE}[store]\nuri = 's3://store'\n{s3_settings}{settings}"
         )
         (folder / "job.toml").write_text(JOB)
         cluster.start_local("--config=cluster.toml", "--workers=2", "--slots=2")

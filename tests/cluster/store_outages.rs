@@ -12,6 +12,7 @@ use nix::sys::signal::Signal;
 use serde_json::Value;
 use worker::procfs::ProcessStat;
 
+use crate::common::lease::{SHORT_LEASE, set_lease};
 use crate::common::moto::{self, MockS3Server};
 use crate::common::roles::{create_certificates, start_coordinator, write_config};
 use crate::common::{
@@ -46,11 +47,17 @@ struct MountedStoreCluster {
 
 impl MountedStoreCluster {
     fn start_unmounted() -> Self {
+        Self::start_unmounted_with(|_| ())
+    }
+
+    /// `edit_config` changes the coordinator's cluster.toml before the start.
+    fn start_unmounted_with(edit_config: impl FnOnce(&Path)) -> Self {
         let folder = new_scratch_dir();
         let ports = free_ports(1);
         create_certificates(&folder);
         let address = ("127.0.0.1", ports.as_slice());
         let config = write_config(&folder, "c1", 1, address, "[http]\nlisten = \"127.0.0.1:0\"\n");
+        edit_config(&config);
         let _coordinator = start_coordinator(&config);
         wait_for_leader(&config);
 
@@ -286,7 +293,8 @@ fn a_finished_program_that_runs_again_keeps_its_files() {
 
 #[test]
 fn a_worker_that_returns_too_late_keeps_the_finished_files() {
-    let mut cluster = MountedStoreCluster::start_unmounted();
+    let mut cluster =
+        MountedStoreCluster::start_unmounted_with(|config| set_lease(config, SHORT_LEASE));
     let config = &cluster.config.clone();
     let folder = &cluster.folder.to_path_buf();
     cluster.mount();
@@ -306,7 +314,8 @@ fn a_worker_that_returns_too_late_keeps_the_finished_files() {
 
 #[test]
 fn a_worker_that_was_unreachable_stores_the_model_of_the_first_run() {
-    let cluster = MountedStoreCluster::start_unmounted();
+    let cluster =
+        MountedStoreCluster::start_unmounted_with(|config| set_lease(config, SHORT_LEASE));
     let MountedStoreCluster { config, folder, .. } = &cluster;
     cluster.mount();
     let model_only_script = WRITE_RESULTS_SCRIPT.replace("echo report >", ":");

@@ -19,6 +19,7 @@ from harness.cluster import Cluster, wait_until
 from harness.generated_s3 import GeneratedObject, GeneratedS3
 
 MIB = 1 << 20
+LONG_LEASE = (Path(__file__).parent / "common/long_lease.toml").read_text()
 JOB = """
 name = "gpt"
 algorithm = "transformer"
@@ -49,7 +50,7 @@ STREAM = ["--stream", "in"]
 
 
 def start_cluster(workers=1, settings="", **popen_options):
-    (folder / "cluster.toml").write_text(server.cluster_settings() + settings)
+    (folder / "cluster.toml").write_text(LONG_LEASE + server.cluster_settings() + settings)
     (folder / "job.toml").write_text(JOB)
     cluster.start_local(
         "--config", "cluster.toml", f"--workers={workers}", "--slots=2", **popen_options

@@ -19,6 +19,7 @@ from harness.cluster import Cluster, wait_until
 CASE, CLUSTER, EXAMPLES = sys.argv[1:]
 PROGRAM = f"{EXAMPLES}/burn_faults"
 ROOT = Path.cwd()
+LONG_LEASE = f"--config={HERE.parent}/common/long_lease.toml"
 
 
 def new_folder(name):
@@ -116,7 +117,7 @@ class Training:
 def kills():
     faults = ["kill-loss-7-1", "kill-validation-10-0", "kill-state-23-2", "kill-epoch-30-0"]
     cluster = new_cluster()
-    with cluster.up("--slots=4"):
+    with cluster.up("--slots=4", LONG_LEASE):
         training = Training(cluster, "t", "--ranks=3 --spares=1", faults, STEPS=40)
         log = training.expect_result_of_one_rank(3)
         assert not list(training.folder.glob("kill-*")), log
@@ -189,7 +190,7 @@ def example():
     subprocess.check_call([program])
 
     cluster = new_cluster()
-    with cluster.up("--slots=3"):
+    with cluster.up("--slots=3", LONG_LEASE):
         cluster.run("run", "--name=curve", "--ranks=3", "--", program)
         assert saved_model(cluster, "curve") == (ROOT / "model/model.bpk").read_bytes()
 
@@ -210,7 +211,7 @@ def bad_input():
         file.write(b"\0")
 
     cluster = new_cluster()
-    with cluster.up("--slots=2"):
+    with cluster.up("--slots=2", LONG_LEASE):
 
         def start(name, **arguments):
             return Training(cluster, name, "--ranks=2", STEPS=20, **arguments)

@@ -6,6 +6,7 @@
 #![allow(dead_code, reason = "each test file uses its own part")]
 
 pub mod host;
+pub mod lease;
 pub mod moto;
 pub mod network;
 pub mod roles;
@@ -24,8 +25,11 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::Value;
 
-/// The timeout for every wait in a test, long enough for slow machines.
+/// The timeout for one event or state, long enough for slow machines.
 pub const WAIT_TIMEOUT: Duration = Duration::from_secs(300);
+/// The timeout for a whole command, which may be a script with many waits of its own. It is just
+/// below nextest's limit for a test, so that the failure shows the command's output.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(840);
 
 /// Returns the path of the `cluster` binary, which `COHORT_TEST_PROGRAM` can override.
 pub fn binary_under_test() -> PathBuf {
@@ -324,7 +328,7 @@ impl RunningProcess {
 
     /// Waits for the process to exit and returns its output.
     pub fn finish(mut self) -> CommandOutput {
-        let deadline = Instant::now() + WAIT_TIMEOUT;
+        let deadline = Instant::now() + COMMAND_TIMEOUT;
         loop {
             let time_left = deadline.saturating_duration_since(Instant::now());
             match self.lines.recv_timeout(time_left) {
@@ -332,7 +336,7 @@ impl RunningProcess {
                 Err(RecvTimeoutError::Disconnected) => break,
                 Err(RecvTimeoutError::Timeout) => {
                     self.kill();
-                    panic!("no end within {WAIT_TIMEOUT:?}; seen: {:#?}", self.lines_read);
+                    panic!("no end within {COMMAND_TIMEOUT:?}; seen: {:#?}", self.lines_read);
                 }
             }
         }
@@ -410,19 +414,24 @@ pub fn child_tasks(parent: Pid) -> Vec<(GenerationAndRank, Pid)> {
 
 /// Polls `condition` until it returns a value.
 pub fn eventually<T>(description: &str, mut condition: impl FnMut() -> Option<T>) -> T {
-    let deadline = Instant::now() + WAIT_TIMEOUT;
+    let started_at = Instant::now();
     loop {
         let poll_started_at = Instant::now();
         if let Some(value) = condition() {
             return value;
         }
-        assert!(Instant::now() < deadline, "{description}: not within {WAIT_TIMEOUT:?}");
+        assert!(started_at.elapsed() < WAIT_TIMEOUT, "{description}: not within {WAIT_TIMEOUT:?}");
 
-        // Sleep longer after slow polls. A condition that runs the binary would otherwise take a
-        // whole CPU away from the work it is waiting for.
-        let pause = poll_started_at.elapsed() * 2;
-        std::thread::sleep(pause.clamp(Duration::from_millis(5), Duration::from_millis(100)));
+        std::thread::sleep(polling_pause(poll_started_at.elapsed(), started_at.elapsed()));
     }
+}
+
+/// Returns the pause after a poll. A condition that runs the binary takes CPU time from the work
+/// that it waits for, so slow polls get rarer as the wait goes on.
+fn polling_pause(poll_time: Duration, waited: Duration) -> Duration {
+    let initial_pause = (poll_time * 2).clamp(Duration::from_millis(5), Duration::from_millis(100));
+    let longest_pause = (poll_time * 10).min(Duration::from_millis(500));
+    (waited / 8).min(longest_pause).max(initial_pause)
 }
 
 /// Sends one request over a new connection, and returns the response's status and body. Each line
@@ -546,7 +555,10 @@ pub fn submit(job: &Path, cluster_path: &Path, overrides: &[&str]) -> RunningPro
 /// Builds a `submit --local --json` command that stores its state in `dir`.
 pub fn submit_local(job: &Path, dir: &Path, overrides: &[&str]) -> Command {
     let job = job.to_str().expect("UTF-8");
-    with_overrides(build_cli_command(dir, &["submit", job, "--json", "--local"]), overrides)
+    let mut command = build_cli_command(dir, &["submit", job, "--json", "--local"]);
+    // Unlike the flag, the variable lets the caller add its own `--config`.
+    command.env("COHORT_CONFIG", lease::long_lease_config());
+    with_overrides(command, overrides)
 }
 
 /// Trains a job without faults and returns the SHA-256 of its weights.
@@ -575,10 +587,26 @@ pub fn cluster_up_with_config(folder: &Path, toml: &str, slots: u32) -> (Running
 pub const KEEP_STOPPED_RANKS: &str = "[worker]\nstopped_rank_timeout = \"0s\"\n";
 
 /// Works like [`cluster_up`], with a custom number of slots.
+///
+/// The cluster gets the [long lease](lease). If `extra_args` name a cluster.toml that the test has
+/// written, the lease is added to that file.
 pub fn cluster_up_with_slots(dir: &Path, slots: u32, extra_args: &[&str]) -> RunningProcess {
     let slots = slots.to_string();
-    let mut process =
-        spawn_cli(dir, &[&["up", "--port", "0", "--slots", &slots], extra_args].concat());
+    let args = [&["--json", "up", "--port", "0", "--slots", &slots], extra_args].concat();
+    let mut command = build_cli_command(dir, &args);
+
+    match extra_args.iter().skip_while(|arg| **arg != "--config").nth(1).map(Path::new) {
+        Some(config) if config.is_file() && !config.starts_with(repo_path("")) => {
+            let toml = std::fs::read_to_string(config).expect("read");
+            std::fs::write(config, lease::with_long_lease(&toml)).expect("written");
+        }
+        Some(_) => {}
+        None => {
+            command.arg("--config").arg(lease::long_lease_config());
+        }
+    }
+
+    let mut process = RunningProcess::start(&mut command);
     process.wait_for("up", |event| event["event"] == "up");
     process
 }

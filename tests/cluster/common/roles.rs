@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
+use super::lease::LONG_LEASE_SETTING;
 use super::{RunningProcess, cluster_binary, run, spawn_cli};
 
 /// Creates certificates and a token in the folder `tls`.
@@ -12,7 +13,7 @@ pub fn create_certificates(folder: &Path) {
 
 /// Writes the cluster.toml of a coordinator or worker, using the certificates from
 /// [`create_certificates`]. All coordinators share `address` and have different `ports`.
-/// `extra_toml` is appended to the file.
+/// The file sets the [long lease](super::lease), and ends with `extra_toml`.
 pub fn write_config(
     folder: &Path,
     name: &str,
@@ -27,7 +28,7 @@ pub fn write_config(
         .collect();
     let text = format!(
         "[cluster]\nid = \"three\"\ndir = \"{0}/{name}\"\ntoken_file = \"{1}/token\"\n\
-         [coordinator]\nnode = {node}\nmembers = [{2}]\n\
+         [coordinator]\n{LONG_LEASE_SETTING}node = {node}\nmembers = [{2}]\n\
          [store]\nuri = \"file://{0}/store\"\n\
          [tls]\nca = \"{1}/ca.pem\"\ncertificate = \"{1}/host.pem\"\nkey = \"{1}/host.key\"\n{extra_toml}",
         folder.display(),

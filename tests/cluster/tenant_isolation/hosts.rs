@@ -5,6 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use crate::common::lease::set_lease;
 use crate::common::network::enter_network_namespace;
 use crate::common::roles::{create_certificates, start_coordinator, write_config};
 use crate::common::{
@@ -39,8 +40,12 @@ fn run_expecting(config: &Path, line: &str, exit_code: i32) -> CommandOutput {
 fn start_cluster(folder: &Path, count: usize) -> (PathBuf, Vec<u16>, Vec<RunningProcess>) {
     create_certificates(folder);
     let ports = free_ports(count);
-    let config =
-        |node| write_config(folder, &format!("c{node}"), node, (ADDRESS, &ports), SETTINGS);
+    let config = |node| {
+        let path = write_config(folder, &format!("c{node}"), node, (ADDRESS, &ports), SETTINGS);
+        // Workers look for renewed credentials with each heartbeat.
+        set_lease(&path, "9s");
+        path
+    };
     let coordinators = Vec::from_iter((1..=count).map(|node| start_coordinator(&config(node))));
 
     let admin_config = folder.join("c1.toml");

@@ -10,6 +10,7 @@ use api::spec::command::{CommandSpec, SourceId};
 use client::ClusterClient;
 use serde_json::Value;
 
+use crate::common::lease::{SHORT_LEASE, set_lease};
 use crate::common::network::enter_network_namespace;
 use crate::common::roles::{create_certificates, start_coordinator, write_config};
 use crate::common::{
@@ -31,6 +32,7 @@ fn identical_sources_and_models_are_isolated_between_projects() {
     let code_dir = &folder.join("code");
     let http_config = "[http]\nlisten = \"127.0.0.1:0\"\n";
     let admin_config = &write_config(folder, "c", 1, ("127.0.0.1", &ports), http_config);
+    set_lease(admin_config, SHORT_LEASE);
     let _coordinator = start_coordinator(admin_config);
     wait_for_leader(admin_config);
 
