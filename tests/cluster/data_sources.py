@@ -29,6 +29,7 @@ KEYS = {"AWS_ACCESS_KEY_ID": "test", "AWS_SECRET_ACCESS_KEY": "moto-secret"}
 KEY_FLAGS = [f"--secret={name}" for name in KEYS]
 REGION = "us-east-1"
 START_SECONDS = 1_709_251_200
+LONG_LEASE = (Path(__file__).parent / "common/long_lease.toml").read_text()
 
 folder = Path(sys.argv[2])
 (moto_port,) = free_ports(1)
@@ -53,7 +54,7 @@ def start_servers(settings=""):
     aws_client("s3").create_bucket(Bucket="lake")
 
     (folder / "cluster.toml").write_text(
-        f"{settings}\n[store.s3]\nendpoint = '{moto_url}'\nallow_http = true\n"
+        f"{LONG_LEASE}{settings}\n[store.s3]\nendpoint = '{moto_url}'\nallow_http = true\n"
         "access_key_id = 'test'\nsecret_access_key = 'test'\n"
         "[worker]\nstream_cache_size = '0B'\n"
     )
@@ -157,22 +158,23 @@ def killed_consumer():
     start_servers()
     create_group_and_stream(shard_count=16)
     # Events arrive out of order, and many have the same user and time.
+    # The time that moto takes to add an event grows with the size of its shard.
     rng = random.Random(0)
     events = [
-        {"user": rng.randrange(1000), "at": START_SECONDS + rng.randrange(200), "serial": serial}
-        for serial in range(100_000)
+        {"user": rng.randrange(200), "at": START_SECONDS + rng.randrange(200), "serial": serial}
+        for serial in range(20_000)
     ]
     name = cluster.run_json(*FOLLOW, *KEY_FLAGS, "--detach")["command"]
 
     killed_pids = []
-    for start in range(0, len(events), 10_000):
-        put_events(events[start : start + 10_000])
+    for start in range(0, len(events), 2_000):
+        put_events(events[start : start + 2_000])
         wait_until("a part of the events", lambda start=start: written_count() > start, 0.01)
         killed_pids.append(consumer_pid())
         os.kill(killed_pids[-1], signal.SIGKILL)
         wait_until("the restart", lambda: consumer_pid() not in (None, *killed_pids), 0.05)
 
-    wait_until("the last event", lambda: "100,000 records written" in cluster.run("logs", name))
+    wait_until("the last event", lambda: "20,000 records written" in cluster.run("logs", name))
     assert cluster.run_json("job", name)["status"]["generation"] == 11
     cluster.run("stop", name)
 
