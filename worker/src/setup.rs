@@ -12,7 +12,6 @@ use std::path::Path;
 use std::sync::LazyLock;
 
 use api::ExitClass;
-use api::protocol::legacy_text::missing_folder_reason;
 use api::protocol::session::{Assignment, ExitCause, RankReport, SetupFailure};
 use api::random::random_hex;
 use nix::sys::statvfs::statvfs;
@@ -144,7 +143,10 @@ fn refers_to_file_in(argv: &[String], folder: &Path) -> bool {
 
 /// Returns why another worker should run the task: this host's disk is full, or it lacks the user's
 /// folder.
-pub(crate) fn reason_to_decline(assignment: &Assignment, run_folders: &Path) -> Option<String> {
+pub(crate) fn reason_to_decline(
+    assignment: &Assignment,
+    run_folders: &Path,
+) -> Option<(SetupFailure, String)> {
     if let Assignment::Command(command) = assignment
         && command.spec.source.is_none()
         && command.spec.module().is_none()
@@ -152,15 +154,19 @@ pub(crate) fn reason_to_decline(assignment: &Assignment, run_folders: &Path) -> 
         && refers_to_file_in(&command.spec.argv, folder)
         && !folder.is_dir()
     {
-        return Some(missing_folder_reason(folder));
+        let reason =
+            format!("the working folder `{}` does not exist on this host", folder.display());
+        return Some((SetupFailure::MissingFolder, reason));
     }
 
     // The folder does not exist until the first command runs, so fall back to its ancestors. A file
     // system that reports zero blocks does not count as full.
     let disk = run_folders.ancestors().find_map(|folder| statvfs(folder).ok())?;
     let free_bytes = disk.blocks_available().saturating_mul(disk.fragment_size());
-    (disk.blocks() > 0 && free_bytes < MIN_FREE_BYTES)
-        .then(|| format!("the disk of `{}` is full: free some space", run_folders.display()))
+    (disk.blocks() > 0 && free_bytes < MIN_FREE_BYTES).then(|| {
+        let reason = format!("the disk of `{}` is full: free some space", run_folders.display());
+        (SetupFailure::Declined, reason)
+    })
 }
 
 #[cfg(test)]

@@ -31,12 +31,8 @@ pub const MAX_REPLY_BYTES: usize = 64 << 20;
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "command", rename_all = "kebab-case", deny_unknown_fields)]
 pub enum Command {
-    /// Runs a workload, or changes a running endpoint. Returns its record.
+    /// Runs a job or a command. Returns its record.
     Submit {
-        /// The user, as sent by clients up to release 2e51e9c. Later clients send the user
-        /// alongside every command.
-        #[serde(default, skip_serializing_if = "String::is_empty")]
-        owner: String,
         /// The workload.
         spec: WorkloadSpec,
     },

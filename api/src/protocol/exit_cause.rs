@@ -68,8 +68,10 @@ pub enum ExitCause {
 pub enum SetupFailure {
     /// The host could not provide the task's data, folders, packages, image or executable.
     Failed,
-    /// The worker did not try, because its disk is full or it lacks the working folder.
+    /// The worker did not try, because its disk is full.
     Declined,
+    /// The worker did not try, because it lacks the command's working folder.
+    MissingFolder,
 }
 
 impl ExitCause {

@@ -12,7 +12,6 @@ pub(crate) mod exit_cause;
 pub mod filter;
 pub mod health;
 pub mod invitation;
-pub mod legacy_text;
 pub mod members;
 pub mod offload;
 pub mod query;

@@ -6,7 +6,6 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::legacy_text;
 use crate::protocol::tenant::AccessScope;
 use crate::units::ByteSize;
 
@@ -58,7 +57,7 @@ pub struct TaskError {
     pub message: String,
     /// Whether a retry may succeed, for example once the store responds again.
     pub is_temporary: bool,
-    /// The cause, if the leader treats it specially. Earlier releases send none.
+    /// The cause, if the leader treats it specially.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub code: Option<TaskErrorCode>,
 }
@@ -77,16 +76,13 @@ pub enum TaskErrorCode {
 impl TaskError {
     /// Creates the error for an attempt that found the store unavailable or full.
     pub fn store_unavailable(error: impl std::fmt::Display) -> Self {
-        let message = format!("{}{error}", legacy_text::STORE_WAIT_PREFIX);
+        let message = format!("waiting for the store: {error}");
         Self { message, is_temporary: true, code: Some(TaskErrorCode::StoreUnavailable) }
     }
 
     /// Returns whether the task failed because the store is unavailable or full.
     pub fn is_store_unavailable(&self) -> bool {
-        match self.code {
-            Some(code) => code == TaskErrorCode::StoreUnavailable,
-            None => self.is_temporary && legacy_text::is_store_wait(&self.message),
-        }
+        self.code == Some(TaskErrorCode::StoreUnavailable)
     }
 
     /// Creates an error that is not retried.

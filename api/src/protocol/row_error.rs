@@ -4,11 +4,11 @@
 use serde::{Deserialize, Serialize};
 use tonic::Status;
 
-use super::legacy_text;
-
 /// The size limit of the status details. gRPC sends both the details and the message in HTTP/2
 /// headers, whose size is limited.
 const MAX_DETAILS_BYTES: usize = 2048;
+/// This many characters fit into the details even if JSON escapes each of them.
+const SHORTENED_PROBLEM_CHARS: usize = 300;
 
 /// A problem with one row of a request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
@@ -21,11 +21,13 @@ pub struct RowError {
 }
 
 impl RowError {
-    /// Builds the status that reports this error. A very long error is sent only as a message.
+    /// Builds the status that reports this error. The details of a very long error have only its
+    /// beginning.
     pub fn to_status(&self, code: tonic::Code) -> Status {
-        let details = serde_json::to_vec(self).unwrap_or_default();
+        let mut details = serde_json::to_vec(self).unwrap_or_default();
         if details.len() > MAX_DETAILS_BYTES {
-            return Status::new(code, self.to_string());
+            let problem = self.problem.chars().take(SHORTENED_PROBLEM_CHARS).chain(['…']).collect();
+            details = serde_json::to_vec(&Self { row: self.row, problem }).unwrap_or_default();
         }
 
         Status::with_details(code, self.to_string(), details.into())
@@ -33,8 +35,7 @@ impl RowError {
 
     /// Returns `None` if the status is not about one row.
     pub fn from_status(status: &Status) -> Option<Self> {
-        let from_details = serde_json::from_slice(status.details()).ok();
-        from_details.or_else(|| legacy_text::parse_row_error(status.message()))
+        serde_json::from_slice(status.details()).ok()
     }
 }
 
@@ -43,14 +44,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_row_is_found_with_and_without_details() {
-        let error = RowError { row: 7, problem: "feature `n`: not a number".into() };
-        let current_status = error.to_status(tonic::Code::InvalidArgument);
-        let legacy_status = Status::invalid_argument("row 7: feature `n`: not a number");
+    fn the_row_is_found_in_short_and_long_errors() {
+        let round_trip = |error: &RowError| {
+            RowError::from_status(&error.to_status(tonic::Code::InvalidArgument))
+        };
+        let short_error = RowError { row: 7, problem: "feature `n`: not a number".into() };
+        let long_error = RowError { row: 8, problem: "x".repeat(MAX_DETAILS_BYTES) };
 
-        assert_eq!(current_status.message(), legacy_status.message());
-        assert_eq!(RowError::from_status(&current_status), Some(error.clone()));
-        assert_eq!(RowError::from_status(&legacy_status), Some(error));
+        assert_eq!(round_trip(&short_error), Some(short_error));
+        assert_eq!(round_trip(&long_error).map(|error| error.row), Some(8));
         assert_eq!(RowError::from_status(&Status::not_found("no such group")), None);
     }
 }

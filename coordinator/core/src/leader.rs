@@ -35,7 +35,6 @@ mod client;
 mod cordon;
 mod cycle;
 mod dedicated;
-mod deploy;
 mod engine;
 mod engine_nodes;
 mod events;

@@ -6,6 +6,7 @@
 
 mod commands;
 mod models;
+mod setup;
 
 use crate::kinds::endpoint::migration as endpoints;
 use crate::kinds::{self, KINDS};
@@ -23,6 +24,7 @@ const MIGRATION_STEPS: &[(&str, &str, MigrationStep)] = &[
     ("resource", "Endpoint/", endpoints::migrate_sagemaker_endpoint),
     ("replicas", "", endpoints::migrate_deployed_workload),
     ("command", "", commands::migrate_command),
+    ("command", "", setup::migrate_missing_folders),
     ("resource", "command/", commands::delete_legacy_resource),
     ("resource", "Model/", models::migrate_model),
     ("resource", "EndpointConfig/", models::migrate_endpoint_config),

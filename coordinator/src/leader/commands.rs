@@ -77,7 +77,7 @@ impl CommandExecutor {
     ) -> Result<pb::ExecuteReply, Status> {
         let mut command = parse_command(&request.command_json)?;
         let request_id = scoped_request_id(command.name(), &request.request_id)?;
-        // Clients of earlier releases send only a user name.
+        // The cluster token names no user, so take the one from the request.
         if caller.auth_method == AuthMethod::Token && caller.user.is_empty() {
             caller.user = request.user.unwrap_or_default().chars().take(MAX_USER_CHARS).collect();
         }

@@ -5,13 +5,10 @@ use std::sync::Arc;
 
 use api::audit::AuditActor;
 use api::caller::{AuthMethod, Caller, Role};
+use api::pb;
 use api::pb::cluster_client::ClusterClient;
 use api::pb::cluster_server::Cluster;
-use api::protocol::command::Command;
 use api::protocol::connect::REPEATED_SINCE_KEY;
-use api::records::{KIND_ENDPOINT, KIND_JOB, ReplicasSpec};
-use api::units::TimeSpan;
-use api::{Generation, JobSpec, pb};
 use coordinator_core::permissions::{AccessRequest, Permissions, project_of_workload};
 use coordinator_core::{Rejection, full_name};
 use tokio_stream::wrappers::ReceiverStream;
@@ -27,7 +24,6 @@ use crate::rpc::authenticator::{Authenticator, ResponseStream, caller_of};
 use crate::rpc::changes::change_stream;
 use crate::rpc::event_stream::stream_job_events;
 use crate::rpc::forward::LeaderForwarder;
-use crate::rpc::legacy;
 use crate::rpc::reply::find_workload;
 
 /// Implements the `Cluster` gRPC service.
@@ -135,11 +131,6 @@ impl Cluster for ClusterService {
     type WatchStream = ResponseStream<pb::JobEvent>;
 
     async fn execute(&self, request: Request<pb::ExecuteRequest>) -> RpcResult<pb::ExecuteReply> {
-        // Only clients of earlier releases omit the user.
-        if request.get_ref().user.is_none() {
-            return legacy::translate_request(self, request).await;
-        }
-
         let caller = caller_of(&request)?;
         let repeated_since = request.metadata().get(REPEATED_SINCE_KEY);
         let repeated_since = repeated_since.and_then(|it| it.to_str().ok()?.parse::<u64>().ok());
@@ -404,94 +395,5 @@ impl Cluster for ClusterService {
                 rpc.backup(request).await
             })
             .await
-    }
-
-    // The remaining methods serve only clients of earlier releases.
-    async fn submit(&self, request: Request<pb::SubmitRequest>) -> RpcResult<pb::Record> {
-        let (call, pb::SubmitRequest { request_id, spec_json }) =
-            legacy::split_request(self, request)?;
-        legacy::execute_for_record(
-            call,
-            KIND_JOB,
-            Some(request_id),
-            legacy::submit_command::<JobSpec>(&spec_json)?,
-        )
-        .await
-    }
-
-    async fn deploy(&self, request: Request<pb::DeployRequest>) -> RpcResult<pb::Record> {
-        let (call, pb::DeployRequest { request_id, spec_json }) =
-            legacy::split_request(self, request)?;
-        let command = legacy::submit_command::<ReplicasSpec>(&spec_json)?;
-        legacy::execute_for_record(call, KIND_ENDPOINT, Some(request_id), command).await
-    }
-
-    async fn get(&self, request: Request<pb::GetRequest>) -> RpcResult<pb::Record> {
-        let (call, pb::GetRequest { kind, id }) = legacy::split_request(self, request)?;
-        legacy::execute_for_record(call, &kind, None, Command::Get { kind: kind.clone(), id }).await
-    }
-
-    async fn list(&self, request: Request<pb::ListRequest>) -> RpcResult<pb::ListReply> {
-        let (call, pb::ListRequest { kind, id_prefix }) = legacy::split_request(self, request)?;
-        let command = Command::List { kind: kind.clone(), id_prefix };
-        let entries: Vec<_> = legacy::execute(call, None, command).await?;
-        let records = entries.into_iter().map(|entry| legacy::record(&kind, entry)).collect();
-        Ok(Response::new(pb::ListReply { records }))
-    }
-
-    async fn stop(&self, request: Request<pb::StopRequest>) -> RpcResult<pb::Record> {
-        let (call, pb::StopRequest { request_id, kind, name }) =
-            legacy::split_request(self, request)?;
-        legacy::execute_for_record(
-            call,
-            &kind,
-            Some(request_id),
-            Command::Stop { kind: kind.clone(), name },
-        )
-        .await
-    }
-
-    async fn resume(&self, request: Request<pb::ResumeRequest>) -> RpcResult<pb::Record> {
-        let (call, pb::ResumeRequest { request_id, name }) = legacy::split_request(self, request)?;
-        legacy::execute_for_record(
-            call,
-            KIND_JOB,
-            Some(request_id),
-            Command::Resume { name, spec: None },
-        )
-        .await
-    }
-
-    async fn workers(&self, request: Request<pb::WorkersRequest>) -> RpcResult<pb::WorkersReply> {
-        let (call, _) = legacy::split_request(self, request)?;
-        let worker_views: Vec<_> = legacy::execute(call, None, Command::Workers).await?;
-        let workers_json = worker_views.iter().map(legacy::worker_json).collect();
-        Ok(Response::new(pb::WorkersReply { workers_json }))
-    }
-
-    async fn drain(&self, request: Request<pb::DrainRequest>) -> RpcResult<pb::DrainReply> {
-        let (call, pb::DrainRequest { worker, deadline_ms }) =
-            legacy::split_request(self, request)?;
-        let worker = legacy::parse_worker_name(&worker)?;
-        let deadline = deadline_ms.map(TimeSpan::millis);
-        let worker_view =
-            legacy::execute(call, None, Command::Drain { worker, deadline, if_idle: false })
-                .await?;
-        Ok(Response::new(pb::DrainReply { worker_json: legacy::worker_json(&worker_view) }))
-    }
-
-    async fn undrain(&self, request: Request<pb::UndrainRequest>) -> RpcResult<pb::DrainReply> {
-        let (call, request) = legacy::split_request(self, request)?;
-        let worker = legacy::parse_worker_name(&request.worker)?;
-        let worker_view = legacy::execute(call, None, Command::Undrain { worker }).await?;
-        Ok(Response::new(pb::DrainReply { worker_json: legacy::worker_json(&worker_view) }))
-    }
-
-    async fn flight(&self, request: Request<pb::FlightRequest>) -> RpcResult<pb::FlightReply> {
-        let (call, pb::FlightRequest { job, generation, stacks }) =
-            legacy::split_request(self, request)?;
-        let command = Command::Flight { job, generation: generation.map(Generation), stacks };
-        let report: serde_json::Value = legacy::execute(call, None, command).await?;
-        Ok(Response::new(pb::FlightReply { json: report.to_string().into_bytes() }))
     }
 }

@@ -8,7 +8,6 @@ pub(crate) mod event_stream;
 pub(crate) mod forward;
 mod hosts;
 pub(crate) mod identity;
-mod legacy;
 mod members;
 mod metrics;
 pub(crate) mod peers;

@@ -1,13 +1,10 @@
 //! Tests that queries for flight logs (each rank's recent operations) reach the workers through any
 //! coordinator, and that the responses need no commit.
 
-use crate::support::{
-    CoordinatorGroup, FakeWorker, hello, job_spec, name, rank_address, with_timeout,
-};
+use crate::support::{CoordinatorGroup, FakeWorker, deploy, hello, job_spec, name, with_timeout};
 use api::diagnosis::finding::{FlightReport, FlightSource};
 use api::diagnosis::flight::FlightLog;
 use api::protocol::session::{RankOrder, RankReport, WorkerMessage};
-use api::records::ReplicasSpec;
 use api::{ExitClass, Rank, TaskId};
 use client::{ClientError, ClusterClient};
 use tokio::task::JoinHandle;
@@ -124,9 +121,7 @@ async fn missing_flight_logs_give_clear_errors() {
         client.flight_report(&name("a"), Some(9), false).await.expect_err("no such generation");
     assert_eq!(generation_error.exit_class(), ExitClass::Usage, "{generation_error}");
 
-    let listen = rank_address(Rank(0));
-    let endpoint = ReplicasSpec::new(name("talk"), "a".parse().expect("a model"), listen);
-    client.submit(&endpoint).await.expect("accepted");
+    deploy(&client, "talk", "a").await.expect("accepted");
     let endpoint_error =
         await_report(request_report(&client, "talk")).await.expect_err("an endpoint");
     assert!(endpoint_error.to_string().contains("that is an endpoint"), "{endpoint_error}");

@@ -4,7 +4,6 @@
 mod admission;
 mod flight;
 mod journal;
-mod legacy_methods;
 mod one_coordinator;
 mod profile;
 mod raft_group;

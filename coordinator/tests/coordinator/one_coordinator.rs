@@ -6,8 +6,8 @@
 //! `job_spec` is the job's rank count.
 
 use crate::support::{
-    CoordinatorGroup, FakeWorker, TOKEN, checkpoint, connect_raw, execute_request, folder_contains,
-    hello, job_spec, name, rank_address, step_metrics, task_views, with_timeout,
+    CoordinatorGroup, FakeWorker, TOKEN, checkpoint, connect_raw, deploy, execute_request,
+    folder_contains, hello, job_spec, name, rank_address, step_metrics, task_views, with_timeout,
 };
 use std::collections::BTreeMap;
 
@@ -173,11 +173,7 @@ async fn job_runs_to_completion_without_storing_secrets() {
 }
 
 fn submit_command(spec: JobSpec) -> Command {
-    Command::Submit { owner: String::new(), spec: spec.into() }
-}
-
-fn model_id(text: &str) -> api::ModelId {
-    text.parse().expect("a model")
+    Command::Submit { spec: spec.into() }
 }
 
 /// Returns the raw JSON response that lists all records of a kind.
@@ -351,12 +347,15 @@ async fn stop_resume_and_deploy_reach_the_worker() {
     worker.report(&task, RankReport::Running { step: Step(50) }).await;
     worker.finish_job(&[task]).await;
 
-    let listen = "127.0.0.1:0".parse().expect("an address");
-    let spec = ReplicasSpec::new(name("a-endpoint"), model_id("b"), listen);
-    let error = client.submit(&spec).await.expect_err("no such model");
+    let error = deploy(&client, "a-endpoint", "b").await.expect_err("no such model");
     assert_eq!(error.exit_class(), ExitClass::NotFound, "{error}");
 
-    client.submit(&ReplicasSpec { model: model_id("a"), ..spec.clone() }).await.expect("accepted");
+    let listen = "127.0.0.1:0".parse().expect("an address");
+    let spec = ReplicasSpec::new(name("a-endpoint"), "a".parse().expect("a model"), listen);
+    let error = client.submit(&spec).await.expect_err("only an endpoint starts replicas");
+    assert!(error.to_string().contains("use `cluster deploy`"), "{error}");
+
+    deploy(&client, "a-endpoint", "a").await.expect("accepted");
     let order = worker.next_order().await.expect("an order");
     let CoordinatorMessage::Start { task, assignment, .. } = order else { panic!("{order:?}") };
     assert!(matches!(*assignment, Assignment::Serve(_)));
@@ -368,27 +367,6 @@ async fn stop_resume_and_deploy_reach_the_worker() {
     let endpoint =
         with_timeout("the replica", wait_for_ready).await.expect("answers").expect("recorded");
     assert_eq!(endpoint.status.replicas, BTreeMap::from([(Rank(0), address)]));
-
-    // A client of release 2e51e9c sends no user, and uses the kind `endpoint` for replicas.
-    let rpc = connect_raw(group.address(1)).await;
-    let execute_legacy = async |command: Command| {
-        let mut request = execute_request(command.name(), &command);
-        request.get_mut().user = None;
-        let response = rpc.clone().execute(request).await.expect("answers").into_inner();
-        serde_json::from_slice::<serde_json::Value>(&response.json).expect("JSON")
-    };
-
-    let list_response =
-        execute_legacy(Command::List { kind: "endpoint".into(), id_prefix: String::new() }).await;
-    let expected = serde_json::json!({ "name": "a-endpoint", "model": "a:1", "listen": listen, "replicas": 1 });
-    assert_eq!(list_response[0]["record"]["spec"], expected);
-
-    let stop_response =
-        execute_legacy(Command::Stop { kind: "endpoint".into(), name: "a-endpoint".into() }).await;
-    assert_eq!(stop_response["record"]["status"]["phase"], "stopping");
-    let (_, endpoint_record) =
-        client.get::<api::records::AnyRecord>("endpoint", "a-endpoint").await.expect("recorded");
-    assert_eq!(endpoint_record.desired_state, api::records::DesiredState::Stopped);
     group.stop_all().await;
 }
 

@@ -33,7 +33,7 @@ use tonic::transport::Channel;
 
 use crate::coordinators::{CoordinatorPool, REQUEST_TIMEOUT, STATUS_TIMEOUT};
 use crate::error::{ClientError, Result};
-use crate::ignored::{self, IgnoredSettingsReport};
+use crate::ignored::IgnoredSettingsReport;
 use crate::isolated_folder::IsolatedFolder;
 use crate::patience::Patience;
 use crate::points::Outbox;
@@ -145,18 +145,7 @@ impl ClusterClient {
         Box::pin(async move {
             let amended = self.ignored_settings.as_ref().and_then(|it| it.attach_to(command));
             let command = amended.as_ref().unwrap_or(command);
-            let result = self.send_unchanged(command).await;
 
-            let rejection = result.as_ref().err();
-            match rejection.and_then(|error| ignored::for_earlier_leader(command, error)) {
-                Some(command) => self.send_unchanged(&command).await,
-                None => result,
-            }
-        })
-    }
-
-    fn send_unchanged<'a>(&'a self, command: &'a Command) -> BoxFuture<'a, Result<Vec<u8>>> {
-        Box::pin(async move {
             let command_json = serde_json::to_vec(command);
             let command_json =
                 command_json.map_err(|error| ClientError::Invalid(error.to_string()))?;
@@ -197,8 +186,7 @@ impl ClusterClient {
     where
         S: Clone + Into<WorkloadSpec> + DeserializeOwned,
     {
-        self.execute_change(&Command::Submit { owner: String::new(), spec: spec.clone().into() })
-            .await
+        self.execute_change(&Command::Submit { spec: spec.clone().into() }).await
     }
 
     /// Returns one job, endpoint or command.

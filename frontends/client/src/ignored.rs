@@ -5,10 +5,8 @@ use std::sync::Arc;
 
 use api::ignored::IgnoredSettingsChange;
 use api::protocol::command::Command;
-use api::protocol::legacy_text;
 
 use crate::client::ClusterClient;
-use crate::error::ClientError;
 
 /// The ignored settings of one request.
 pub(crate) struct IgnoredSettingsReport {
@@ -42,19 +40,6 @@ impl IgnoredSettingsReport {
         }
         Some(command)
     }
-}
-
-/// Returns `command` without its ignored settings, if `error` comes from a leader of an earlier
-/// release that does not know them. A request must not fail during an upgrade because of a report.
-pub(crate) fn for_earlier_leader(command: &Command, error: &ClientError) -> Option<Command> {
-    let Command::Apply(apply) = command else { return None };
-    if !legacy_text::rejects_ignored_settings(&error.to_string()) {
-        return None;
-    }
-
-    let mut apply = apply.clone();
-    apply.ignored_settings = IgnoredSettingsChange::default();
-    Some(Command::Apply(apply))
 }
 
 impl ClusterClient {

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use api::diagnosis::profile::ProfileResponse;
 use api::protocol::session::{
-    Assignment, CoordinatorMessage, ExitCause, RankOrder, SetupFailure, TaskSecrets, WorkerMessage,
+    Assignment, CoordinatorMessage, ExitCause, RankOrder, TaskSecrets, WorkerMessage,
 };
 use api::protocol::tenant::Tenant;
 use api::resources::GrantedResources;
@@ -302,8 +302,8 @@ impl TaskManager {
         // without them.
         let holds_results = self.context.folders.has_pending_upload(&start.task.workload);
         match reason {
-            Some(reason) if start.may_decline && !holds_results => {
-                setup.failure = Some(SetupFailure::Declined);
+            Some((failure, reason)) if start.may_decline && !holds_results => {
+                setup.failure = Some(failure);
                 self.context.ledger.begin_setup(&start.task, setup);
                 self.reject(&start.task, reason);
                 false

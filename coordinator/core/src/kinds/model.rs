@@ -322,13 +322,6 @@ pub fn to_flat_record(model: &RecordOf<Model>) -> ModelRecord {
     ModelRecord { name, version, job, algorithm, fact: artifact, created_ms }
 }
 
-/// Converts a record for clients of releases up to 2e51e9c. Returns `None` if the version is not
-/// ready, because those clients treat every version as ready.
-pub fn to_legacy_json(record: &Value) -> Option<Value> {
-    let model = api::json::convert::<RecordOf<Model>>(record).ok()?;
-    matches!(state(&model), ModelState::Ready(_)).then(|| json!(to_flat_record(&model)))
-}
-
 /// Returns whether other versions may use the same store folder. `cluster import` and earlier
 /// releases name folders by content hash. A hash has no `-`, unlike the per-version names from
 /// `import_key`.

@@ -129,23 +129,18 @@ impl Leader {
         command: Command,
     ) -> CommandResult {
         match command {
-            Command::Submit { owner, spec } => {
-                let origin =
-                    if origin.owner.is_empty() { RecordOrigin { owner, ..origin } } else { origin };
-                match spec {
-                    WorkloadSpec::Replicas(replicas) => {
-                        self.deploy_replicas(draft, records, &origin, replicas)
-                    }
-                    spec => {
-                        // SageMaker's API refuses such requests itself, but a rerun bypasses it.
-                        if self.options.refuse_ignored_protections {
-                            ignored::refuse_protections(&origin.ignored_settings_of(&spec))
-                                .map_err(Rejection::Invalid)?;
-                        }
-                        self.check_capabilities(records, &origin, &spec)?;
-                        self.submit(draft, records, &origin, spec)
-                    }
+            Command::Submit { spec: WorkloadSpec::Replicas(_) } => Err(Rejection::Invalid(
+                "found replicas, expected a job or a command: use `cluster deploy` to serve a model"
+                    .into(),
+            )),
+            Command::Submit { spec } => {
+                // SageMaker's API refuses such requests itself, but a rerun bypasses it.
+                if self.options.refuse_ignored_protections {
+                    ignored::refuse_protections(&origin.ignored_settings_of(&spec))
+                        .map_err(Rejection::Invalid)?;
                 }
+                self.check_capabilities(records, &origin, &spec)?;
+                self.submit(draft, records, &origin, spec)
             }
             Command::Apply(apply) => {
                 self.check_capabilities_of_children(records, &origin, &apply)?;
@@ -431,7 +426,7 @@ impl Leader {
     ) -> CommandResult {
         let workload = self.find_workload(records, kind, name)?;
 
-        // Clients up to release 2e51e9c stop an endpoint by naming its replicas.
+        // The replicas that have an endpoint's name stand for that endpoint.
         if let Some(endpoint) = workload.parent.as_ref().filter(|_| kind == KIND_REPLICAS)
             && workload.name.as_str() == endpoint.id
             && !workload.phase().is_terminal()

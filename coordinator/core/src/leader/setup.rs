@@ -20,7 +20,7 @@ use super::cordon::SetupKey;
 use super::engine::finish_generation;
 use super::index::Workload;
 use super::resource_request::ResourceRequest;
-use super::shared_folder::{allow_missing_folder, is_missing_folder};
+use super::shared_folder::allow_missing_folder;
 use super::workers::{TaskStage, Worker};
 use crate::decision::Millis;
 use crate::draft::DecisionBuilder;
@@ -152,7 +152,7 @@ impl Leader {
 
         // The host lacks the command's working folder, but the command might not need it, so this
         // does not count against the host.
-        if is_missing_folder(kind, &error_message(cause)) && !workload.needs_shared_folder() {
+        if kind == SetupFailure::MissingFolder && !workload.needs_shared_folder() {
             return;
         }
 

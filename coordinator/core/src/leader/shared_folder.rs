@@ -7,7 +7,6 @@
 
 use std::path::Path;
 
-use api::protocol::legacy_text::is_missing_folder_reason;
 use api::protocol::session::SetupFailure;
 use api::records::SetupAttempts;
 use api::spec::WorkloadSpec;
@@ -16,14 +15,10 @@ use super::Leader;
 use super::index::Workload;
 use super::resource_request::ResourceRequest;
 
-pub(super) fn is_missing_folder(kind: SetupFailure, reason: &str) -> bool {
-    kind == SetupFailure::Declined && is_missing_folder_reason(reason)
-}
-
 /// Lets the hosts without the folder run the command. Returns `None` if no such host has declined it.
 pub(super) fn allow_missing_folder(attempts: &SetupAttempts) -> Option<SetupAttempts> {
     let mut other_failures = attempts.failures.clone();
-    other_failures.retain(|_, setup| !is_missing_folder(setup.kind, &setup.reason));
+    other_failures.retain(|_, setup| setup.kind != SetupFailure::MissingFolder);
     (other_failures.len() < attempts.failures.len())
         .then_some(SetupAttempts { failures: other_failures, is_forced: true })
 }

@@ -3,8 +3,7 @@
 use api::caller::{AuthMethod, Frontend, Role};
 use api::ids::Name;
 use api::protocol::command::{ApplyRequest, Command};
-use api::records::{DEFAULT_PROJECT, KIND_ENDPOINT, KIND_JOB, KIND_MODEL};
-use api::spec::WorkloadSpec;
+use api::records::{DEFAULT_PROJECT, KIND_JOB, KIND_MODEL};
 use api::spec::buckets::bucket_uri;
 use api::spec::command::KIND_COMMAND;
 use api::tracking::{DEFAULT_EXPERIMENT, KIND_EXPERIMENT, RunEdit};
@@ -67,9 +66,6 @@ impl Permissions {
                 authorize_global(AccessRequest::AnyUser)
             }
             Command::Seal { .. } => self.authorize_create(records),
-            Command::Submit { spec: WorkloadSpec::Replicas(replicas), .. } => {
-                self.authorize_change_or_create(records, KIND_ENDPOINT, replicas.name.as_str())
-            }
             Command::Submit { .. } => self.authorize_create(records),
             Command::Register { name, .. } => self.authorize_model_change(records, name),
             Command::Apply(apply) => self.authorize_apply(records, apply),

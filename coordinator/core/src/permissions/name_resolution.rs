@@ -247,9 +247,6 @@ impl Permissions {
         }
 
         match command {
-            Command::Submit { spec: WorkloadSpec::Replicas(spec), .. } => {
-                self.resolve_for_upsert(records, KIND_ENDPOINT, &mut spec.name)?;
-            }
             Command::Submit { spec, .. } => {
                 let name = names::stored_name(records, self.project(), spec.kind(), spec.name());
                 *name_mut(spec) = name;

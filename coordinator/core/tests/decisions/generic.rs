@@ -11,9 +11,7 @@ use coordinator_core::kinds::KINDS;
 const ENGINE_KINDS: [&str; 6] = ["job", "command", "replicas", "model", "image", "project"];
 /// The files that implement kind-specific parts of the protocol, with the kinds that each may
 /// mention.
-const EXCEPTIONS: [(&str, &[&str]); 7] = [
-    // Older clients deploy an endpoint by submitting a replicas workload.
-    ("core/src/leader/deploy.rs", &["endpoint"]),
+const EXCEPTIONS: [(&str, &[&str]); 6] = [
     // Any transaction can cause an event.
     ("core/src/leader/events.rs", &["trigger", "event"]),
     // The `Log`, `Measure` and `Experiment` commands change runs and experiments.

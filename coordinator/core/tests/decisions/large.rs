@@ -32,7 +32,7 @@ fn hello_reconciles_reported_tasks_and_the_queue_and_tick_does_the_rest() {
     for number in 0..71 {
         let spec = json!({ "name": format!("c{number}"), "argv": ["a"], "ranks": 1 });
         let spec = serde_json::from_value(spec).expect("a command");
-        harness.feed(Command::Submit { owner: String::new(), spec }.into(), None);
+        harness.feed(Command::Submit { spec }.into(), None);
     }
     assert!(harness.leader.has_many_workloads());
     assert_eq!(collect_orders(&mut harness, attach(2, worker_hello("w2", 1))), ["start c70"]);
@@ -67,10 +67,7 @@ fn assert_backfills(queue_length: u32) {
         let spec = json!({ "name": format!("c{number}"), "argv": ["a"], "ranks": ranks });
         let spec = serde_json::from_value(spec).expect("a command");
         harness.now = harness.now.plus(1);
-        assert!(
-            collect_orders(&mut harness, Command::Submit { owner: String::new(), spec }.into())
-                .is_empty()
-        );
+        assert!(collect_orders(&mut harness, Command::Submit { spec }.into()).is_empty());
     }
 
     assert!(harness.leader.has_many_workloads());

@@ -118,7 +118,7 @@ fn run_benchmark(project_count: usize) {
             .checked_rem(project_count)
             .map(|project_index| format!("p{project_index}"))
             .unwrap_or_default();
-        cluster.feed(project_request(project, Command::Submit { owner: String::new(), spec }));
+        cluster.feed(project_request(project, Command::Submit { spec }));
     }
     println!(
         "submitted {} jobs in {:.1} s",

@@ -87,7 +87,7 @@ impl SharedStoreSimulation {
         let request = match self.random_below(10) {
             0 | 1 => {
                 let spec = serde_json::from_value(command_spec(name)).expect("a command");
-                Command::Submit { owner: String::new(), spec }
+                Command::Submit { spec }
             }
             2 => Command::Stop { kind, name: name.into() },
             3 => Command::Delete { kind, name: name.into(), when_unused: false },

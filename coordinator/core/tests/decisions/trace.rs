@@ -307,7 +307,7 @@ impl TraceCluster {
                 self.waiting_jobs += 1;
                 let spec = workload_spec(job_index, &self.jobs[job_index], has_quotas);
                 let project = if has_quotas { format!("p{project}") } else { String::new() };
-                self.feed(project_request(project, Command::Submit { owner: String::new(), spec }));
+                self.feed(project_request(project, Command::Submit { spec }));
             }
             JobEvent::StartedComputing => {
                 self.jobs[job_index].computing_since = Some(self.now);

@@ -15,7 +15,7 @@ use api::config::{ClusterConfig, CoordinatorMember, TlsSection};
 use api::ids::{NodeId, Step};
 use api::pb::worker_session_client::WorkerSessionClient;
 use api::pb::{self, CoordinatorFrame, WorkerFrame};
-use api::protocol::command::Command;
+use api::protocol::command::{ApplyRequest, Command};
 use api::protocol::connect::{LEADER_KEY, TOKEN_KEY, endpoint, token_metadata};
 use api::protocol::events::{CheckpointInfo, ModelArtifact, StepMetrics};
 use api::protocol::session::{
@@ -501,6 +501,17 @@ pub fn with_token<T>(message: T) -> Request<T> {
     let token = token_metadata(&Secret::new(TOKEN)).expect("a token");
     request.metadata_mut().insert(TOKEN_KEY, token);
     request
+}
+
+/// Deploys a model to an endpoint, as `cluster deploy` does.
+pub async fn deploy(
+    client: &ClusterClient,
+    endpoint: &str,
+    model: &str,
+) -> Result<serde_json::Value, client::ClientError> {
+    let edit = serde_json::json!({ "edit": { "deploy": { "model": model } } });
+    let apply = ApplyRequest::new(api::records::KIND_ENDPOINT, name(endpoint), edit);
+    client.execute(&Command::Apply(apply)).await
 }
 
 /// Builds an authenticated `Execute` request for a command.

@@ -12,7 +12,7 @@ use api::protocol::session::{
     ExitCause, LeaveScope, RankReport, SetupFailure, StopCause, TaskEvent, TaskView, WorkerHello,
     WorkerMessage,
 };
-use api::records::{KIND_JOB, KIND_REPLICAS, ReplicasSpec, Workload};
+use api::records::{KIND_ENDPOINT, KIND_JOB, KIND_REPLICAS, Workload};
 use api::resources::{GpuList, HostResources};
 use api::spec::WorkloadSpec;
 use api::spec::command::{CommandSpec, KIND_COMMAND, PROGRAM_FINGERPRINT};
@@ -85,11 +85,12 @@ impl ScriptRunner {
                 LeaderInput::from(Command::Resume { name: args.arg(1).into(), spec: new_spec })
             }
             "deploy" => {
-                let model = args.options["model"].parse().expect("a name");
-                let listen = args.options.get("listen").unwrap_or(&"127.0.0.1:0");
-                let listen = listen.parse().expect("an address");
-                let replicas = args.numeric_option("replicas").map(|n| n as u32);
-                submit_input(ReplicasSpec { replicas, ..ReplicasSpec::new(name(), model, listen) })
+                let edit = serde_json::json!({ "edit": { "deploy": {
+                    "model": args.options["model"],
+                    "listen": args.options.get("listen").unwrap_or(&"127.0.0.1:0"),
+                    "replicas": args.numeric_option("replicas"),
+                }}});
+                LeaderInput::from(Command::Apply(ApplyRequest::new(KIND_ENDPOINT, name(), edit)))
             }
             "demand" => {
                 let waiting = args.numeric_option("waiting").unwrap_or(0);
@@ -525,7 +526,7 @@ impl ScriptRunner {
 }
 
 fn submit_input(spec: impl Into<WorkloadSpec>) -> LeaderInput {
-    LeaderInput::from(Command::Submit { owner: String::new(), spec: spec.into() })
+    LeaderInput::from(Command::Submit { spec: spec.into() })
 }
 
 /// Parses `spot=0.3/1.2` or `on_demand=1.2`. The default is an on-demand host without a price.
