@@ -46,8 +46,8 @@ pub use ::hex::encode as hex;
 pub use address::Address;
 pub use api_job::{
     chart, data_report, display, document, error_into_message, ids, impl_display_via_serde,
-    impl_string_conversions, is_default, job, queue, resources, retired, rules, schema, space,
-    units, weight_index,
+    impl_string_conversions, is_default, job, queue, resources, rules, schema, space, units,
+    weight_index,
 };
 pub use exit::ExitClass;
 pub use ids::{Generation, ModelId, Name, NodeId, Rank, Secret, Step, TaskId};

@@ -12,10 +12,6 @@ use tokio::sync::mpsc::UnboundedSender;
 use crate::metrics::ServerMetrics;
 use crate::queue::{InferenceError, SharedQueue, StreamEvent};
 
-/// The limit that release a4043d3 applied to chats without `max_tokens`. Exceeding it logs a notice
-/// once.
-const LEGACY_CHAT_TOKEN_LIMIT: u32 = 512;
-
 /// The tokenized prompts of one request body.
 pub(crate) struct GenerationJob {
     pub(crate) sequences: Vec<SequenceState>,
@@ -30,8 +26,6 @@ pub(crate) struct GenerationClient {
     pub(crate) is_streaming: bool,
     pub(crate) received_at: Instant,
     pub(crate) unfinished_count: usize,
-    /// For each sequence, whether it is a chat without `max_tokens`.
-    pub(crate) is_unlimited: Vec<bool>,
 }
 
 impl GenerationClient {
@@ -50,20 +44,12 @@ pub(crate) struct GenerationJobs {
     /// The scheduler load that was last added to `metrics`. Several models can share the metrics,
     /// so each model adds only the change since its last report.
     reported_load: SchedulerLoad,
-    has_logged_long_chat: bool,
 }
 
 impl GenerationJobs {
     pub(crate) fn new(queue_timeout: Duration, metrics: Arc<ServerMetrics>) -> Self {
         let reported_load = SchedulerLoad::default();
-        Self {
-            clients: BTreeMap::new(),
-            last_job_id: 0,
-            queue_timeout,
-            metrics,
-            reported_load,
-            has_logged_long_chat: false,
-        }
+        Self { clients: BTreeMap::new(), last_job_id: 0, queue_timeout, metrics, reported_load }
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -127,17 +113,6 @@ impl GenerationJobs {
             GenerationEvent::Part(part) => StreamEvent::Chunk { index, part },
             GenerationEvent::End(completion) => {
                 self.metrics.record_completion(&completion);
-                let is_long_chat = completion.tokens > LEGACY_CHAT_TOKEN_LIMIT
-                    && client.is_unlimited.get(index) == Some(&true);
-                if is_long_chat && !self.has_logged_long_chat {
-                    self.has_logged_long_chat = true;
-                    eprintln!(
-                        "cluster: a chat without `max_tokens` got {} tokens; release a4043d3 stopped at \
-                         {LEGACY_CHAT_TOKEN_LIMIT}: send `max_tokens` to limit the response",
-                        completion.tokens
-                    );
-                }
-
                 client.unfinished_count -= 1;
                 StreamEvent::Finished { index, completion: *completion }
             }

@@ -9,7 +9,7 @@ use api::config::StoreSection;
 use api::protocol::events::ModelArtifact;
 use cuda::Gpu;
 use futures::TryStreamExt;
-use inference::{SharedBytes, WeightFormat};
+use inference::SharedBytes;
 use ops::Device;
 use store::model_files::{StoredWeights, weights_name, weights_path};
 use store::{ObjectReader, Store};
@@ -164,13 +164,6 @@ impl ModelFiles {
             cuda::Error::OutOfMemory { .. } => ServeError::TooLarge { bytes, error },
             error => error.into(),
         })??;
-
-        if gpu.is_some() && self.weights.formats() != [WeightFormat::F32] {
-            eprintln!(
-                "cluster: on a GPU, this model rounds intermediate values to bf16; for f32, as in release \
-                 a4043d3, use `cluster import --weights f32`"
-            );
-        }
 
         Ok(LoadedModel {
             descriptor: self.descriptor,

@@ -218,7 +218,6 @@ impl InferenceQueue {
             return Err(InferenceError::AdapterRemoved(message));
         }
 
-        let is_unlimited = inputs.iter().map(|input| input.is_unlimited).collect();
         let received_at = Instant::now();
         let preprocessor = Arc::clone(preprocessor);
         let tokenized = self.run_blocking(move || preprocessor.prepare_requests(inputs)).await?;
@@ -231,7 +230,6 @@ impl InferenceQueue {
             is_streaming,
             received_at,
             unfinished_count: sequences.len(),
-            is_unlimited,
         };
         if !sequences.is_empty() {
             self.shared.try_push(|state| {

@@ -121,10 +121,8 @@ pub fn with_suggestion(message: &str) -> String {
     // Every second piece is a name that was enclosed in backticks.
     let mut quoted_names = message.split('`').skip(1).step_by(2);
     let Some(unknown_name) = quoted_names.next() else { return message.to_owned() };
-    let is_retired =
-        |name: &str| crate::retired::SETTINGS.iter().any(|setting| setting.key == name);
     // Never suggest the job fields `origin` and `marks`, because users do not write them.
-    let is_suggestible_key = |name: &&str| !is_retired(name) && !["origin", "marks"].contains(name);
+    let is_suggestible_key = |name: &&str| !["origin", "marks"].contains(name);
     let valid_names: Vec<&str> =
         quoted_names.filter(|name| is_variant || is_suggestible_key(name)).collect();
 

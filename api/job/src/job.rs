@@ -35,7 +35,6 @@ use crate::ids::{Name, Step};
 use crate::origin::Origin;
 use crate::queue::QueueOptions;
 use crate::request::SageMakerRequest;
-use crate::retired::RetiredValue;
 use crate::rules::{MetricWatch, MilestoneSchedule, Rules};
 use crate::schema::{HyperparameterValue, SchemaError};
 use crate::units::{ByteSize, TimeSpan};
@@ -380,9 +379,6 @@ pub struct RecoveryPolicy {
     /// How long a rank must be slower before action is taken. It must also be slower for at least
     /// 20 steps.
     pub straggler_min: TimeSpan,
-    /// No effect; see [`crate::retired`].
-    #[serde(skip_serializing)]
-    pub join_behind_above: RetiredValue,
 }
 
 /// How to handle a rank that is persistently slower than the others.
@@ -407,7 +403,6 @@ impl Default for RecoveryPolicy {
             hang_min: TimeSpan::seconds(30),
             stragglers: StragglerPolicy::Tell,
             straggler_min: TimeSpan::seconds(20),
-            join_behind_above: RetiredValue,
         }
     }
 }

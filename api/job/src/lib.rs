@@ -22,7 +22,6 @@ pub mod origin;
 pub mod queue;
 pub mod request;
 pub mod resources;
-pub mod retired;
 pub mod rules;
 pub mod schema;
 pub mod serve;

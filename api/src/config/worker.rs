@@ -11,7 +11,6 @@ use crate::Name;
 use crate::price::{HostPrice, Market};
 use crate::queue::Labels;
 use crate::resources::GpuList;
-use crate::retired::RetiredValue;
 use crate::units::{ByteSize, TimeSpan};
 
 /// The worker of this host.
@@ -111,9 +110,10 @@ pub struct WorkerSection {
     pub reachable: Vec<SocketAddr>,
     /// How the worker learns that its host will be reclaimed; see docs/guides/spot.md.
     pub notices: NoticesSection,
-    /// No effect; see [`crate::retired`].
+    /// No effect. The cluster.toml that came with release ffd6ef9 has this key, and a cluster that
+    /// was set up from that file must still start.
     #[serde(skip_serializing)]
-    pub algorithms: RetiredValue,
+    pub algorithms: Option<String>,
 }
 
 /// An entry of `worker.media_hosts`. `python/cohort/serving/media.py` applies it.
@@ -177,7 +177,7 @@ impl Default for WorkerSection {
             project_processes: None,
             reachable: Vec::new(),
             notices: NoticesSection::default(),
-            algorithms: RetiredValue,
+            algorithms: None,
         }
     }
 }

@@ -23,6 +23,11 @@ impl ClusterConfig {
                 "worker.notices.sources does not contain \"aws\"",
             ),
             (
+                "worker.algorithms",
+                worker.algorithms.is_some(),
+                "the algorithm of each collective operation is chosen automatically",
+            ),
+            (
                 "worker.snapshot_port",
                 worker.snapshot_port != 0 && worker.snapshot_memory == Some(ByteSize(0)),
                 "worker.snapshot_memory is 0, so no port is opened",

@@ -32,7 +32,7 @@ pub use bench::{
     BenchTrainArgs, CollectiveOperation, TransportChoice,
 };
 pub use chaos::{ChaosCommand, ChaosRunArgs};
-pub use collective::{MeasurementFlags, Pacing, RetiredFlags};
+pub use collective::{MeasurementFlags, Pacing};
 pub use cost::{BudgetFlags, CleanupFlags, PriceFlags};
 pub use hosts::{CertsArgs, CoordinatorArgs, EnvArgs, InviteArgs, JoinArgs, WorkerArgs};
 pub use install::{CompletionsArgs, ExampleArgs, ManualArgs};

@@ -210,19 +210,17 @@ fn suggest_faster_tensor(
     })
 }
 
-/// Returns the plan for the assumed hosts. On CPUs, the flat protocol is tried first, so that a
-/// job's `tensor`, and therefore its bits, stay the same across releases.
+/// Returns the plan for the assumed hosts.
 fn find_reference_plan(
     workload: Workload,
     assumed: &ClusterTopology,
     tensor: Option<usize>,
 ) -> Result<ParallelPlan, PlanError> {
-    if !assumed.device.is_cpu {
-        return find_gpu_plan(workload, assumed, tensor);
+    if assumed.device.is_cpu {
+        find_plan(workload, assumed, tensor)
+    } else {
+        find_gpu_plan(workload, assumed, tensor)
     }
-
-    find_plan(workload.with_flat_protocol(), assumed, tensor)
-        .or_else(|_| find_plan(workload, assumed, tensor))
 }
 
 /// Returns the best plan for the cluster's GPUs. A plan that fits only with the flat protocol is

@@ -132,8 +132,7 @@ pub struct Workload {
     pub has_memory_limit: bool,
     /// The number format of the gradients that ranks send.
     pub gradient_precision: GradientPrecision,
-    /// The exchanges to estimate. `Flat` needs less memory. Its estimates for CPUs must not change,
-    /// because they decide the bits of jobs with automatic plans.
+    /// The exchanges to estimate. `Flat` needs less memory.
     pub protocol: Protocol,
 }
 

@@ -357,14 +357,9 @@ pub(super) fn check_memory_limit(spec: &JobSpec) -> Result<(), PlanError> {
     };
     let device = DeviceProfile::for_job("cpu", spec)?;
     let cluster = ClusterTopology { hosts: 1, ranks_per_host: ranks.get() as usize, device };
-    let estimate = |workload: &Workload| {
-        ParallelPlan::from_settings(&spec.parallel, workload, &cluster)
-            .map_or(0.0, |plan| plan.memory.total())
-    };
-    let needed = estimate(&workload);
-    // Accept every job that earlier releases accepted.
-    let lowest_estimate = needed.min(estimate(&workload.with_flat_protocol()));
-    if lowest_estimate * MIN_LIMIT_FRACTION <= limit.0 as f64 {
+    let needed = ParallelPlan::from_settings(&spec.parallel, &workload, &cluster)
+        .map_or(0.0, |plan| plan.memory.total());
+    if needed * MIN_LIMIT_FRACTION <= limit.0 as f64 {
         return Ok(());
     }
 
@@ -405,7 +400,6 @@ impl ParallelLayout {
             gradient_precision: base.gradient_precision,
             copies: base.copies,
             determinism: base.determinism,
-            reduction: base.reduction,
         }
     }
 }

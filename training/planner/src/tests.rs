@@ -388,31 +388,6 @@ fn auto_plan_fits_the_smallest_eligible_gpu() {
     assert!(!is_sharded && note.contains("8 × NVIDIA H200") && !note.contains("assumed"), "{note}");
 }
 
-#[test]
-fn auto_plans_on_cpus_are_those_of_earlier_releases() {
-    for (ranks, gib, batch, zero_tensor_pipeline) in [
-        (2, 4, "global=8", (3, 1, 1)),
-        (4, 3, "global=8", (0, 2, 1)),
-        (4, 6, "global=8", (1, 1, 1)),
-        (8, 2, "global=8", (1, 2, 1)),
-        (8, 6, "global=8", (1, 2, 1)),
-        (4, 3, "microbatch=1", (0, 1, 2)),
-        (8, 2, "microbatch=1", (1, 1, 2)),
-        (8, 4, "microbatch=1", (0, 1, 1)),
-    ] {
-        let settings = format!(
-            "resources.ranks={ranks} resources.memory={gib}GiB batch.{batch} \
-             hyperparameters={{layers=12,width=1024,heads=16,sequence_length=32}}"
-        );
-        let mut spec = resolved_job(&settings);
-        resolve_auto_plan(&mut spec, &[]).expect("it fits");
-
-        let parallel = spec.parallel;
-        let chosen = (parallel.zero, parallel.tensor.get(), parallel.pipeline.get());
-        assert_eq!(chosen, zero_tensor_pipeline, "{settings}");
-    }
-}
-
 /// Returns a GPU job for Llama 3 8B with overrides.
 fn llama_8b_job(overrides: &str) -> JobSpec {
     resolved_job(&format!(

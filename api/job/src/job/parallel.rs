@@ -5,7 +5,6 @@ use std::num::NonZeroU32;
 use serde::{Deserialize, Serialize};
 
 use super::ranks::RankCount;
-use crate::retired::RetiredValue;
 
 /// Whether a job may continue on hosts that could compute slightly different numbers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -116,9 +115,6 @@ pub struct ParallelConfig {
     pub copies: bool,
     /// Whether the job may continue on hosts that could compute slightly different numbers.
     pub determinism: Determinism,
-    /// No effect; see [`crate::retired`].
-    #[serde(skip_serializing)]
-    pub reduction: RetiredValue,
 }
 
 impl Default for ParallelConfig {
@@ -135,7 +131,6 @@ impl Default for ParallelConfig {
             gradient_precision: GradientPrecision::default(),
             copies: true,
             determinism: Determinism::default(),
-            reduction: RetiredValue,
         }
     }
 }

@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use api::units::ByteSize;
 use clap::{Args, Subcommand, ValueEnum};
 
-use super::{JobFileArgs, MeasurementFlags, RetiredFlags};
+use super::{JobFileArgs, MeasurementFlags};
 
 /// Subcommands of `cluster bench`.
 #[derive(Debug, Subcommand)]
@@ -129,9 +129,6 @@ pub struct BenchCollectiveArgs {
     /// How each operation is called.
     #[command(flatten)]
     pub calls: MeasurementFlags,
-    /// Flags that have no effect.
-    #[command(flatten)]
-    pub retired: RetiredFlags,
 }
 
 /// A collective operation to benchmark.

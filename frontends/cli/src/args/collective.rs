@@ -1,7 +1,4 @@
-//! The measurement flags of `cluster bench collective`, and its *retired* flags: those of an
-//! earlier release, which are still accepted but have no effect.
-
-use std::path::PathBuf;
+//! The measurement flags of `cluster bench collective`.
 
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{Args, ValueEnum};
@@ -42,45 +39,4 @@ pub enum Pacing {
     Barrier,
     /// No synchronization.
     Plain,
-}
-
-/// Flags of an earlier release. They are accepted, so that scripts keep working.
-#[derive(Debug, Args)]
-pub struct RetiredFlags {
-    /// No effect: sums always use the deterministic order.
-    #[arg(long, hide = true, value_parser = ["deterministic", "fast"])]
-    reduction: Option<String>,
-    /// No effect: plain memory copies and sockets are no longer measured.
-    #[arg(long, hide = true)]
-    floor: bool,
-    /// No effect: there are no fast sums to compare with.
-    #[arg(long, hide = true)]
-    cost: bool,
-    /// No effect: the algorithm is chosen automatically, and no table is written.
-    #[arg(long, hide = true, value_name = "FILE")]
-    tune: Option<PathBuf>,
-    /// No effect: the algorithm is chosen automatically.
-    #[arg(long, hide = true, value_name = "FILE")]
-    algorithms: Option<PathBuf>,
-}
-
-impl RetiredFlags {
-    /// Returns each retired flag that the user passed, with the reason why it has no effect.
-    pub fn passed_flags(&self) -> impl Iterator<Item = (&'static str, &'static str)> {
-        use api::retired::{AUTOMATIC_ALGORITHM, FIXED_REDUCTION_ORDER};
-
-        let flags = [
-            (self.reduction.is_some(), "--reduction", FIXED_REDUCTION_ORDER),
-            (self.floor, "--floor", "plain memory copies and sockets are no longer measured"),
-            (self.cost, "--cost", "there are no fast sums to compare with"),
-            (
-                self.tune.is_some(),
-                "--tune",
-                "the algorithm is chosen automatically, so no table is written",
-            ),
-            (self.algorithms.is_some(), "--algorithms", AUTOMATIC_ALGORITHM),
-        ];
-
-        flags.into_iter().filter_map(|(is_set, flag, reason)| is_set.then_some((flag, reason)))
-    }
 }

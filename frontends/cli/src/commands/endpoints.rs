@@ -598,7 +598,8 @@ async fn variant_json(
     replicas: &ReplicasRecord,
     endpoint: Option<(&EndpointRecord, &Variant)>,
 ) -> Value {
-    let mut document = api::retired::workload_with_legacy_fields(replicas);
+    let mut document = json!(replicas);
+    document["status"]["address"] = json!(replicas.status.replicas.values().next());
     if let Some((endpoint, variant)) = endpoint {
         // Add the model that the endpoint rolls back to if the change fails.
         let mut current_variants =

@@ -70,7 +70,7 @@ async fn finalize_job_file(
     spec: JobSpec,
 ) -> Result<JobSpec> {
     let mut spec = finalize_job(global, spec).await?;
-    crate::retired::warn_about_ignored(&spec.origin.ignored_settings);
+    crate::ignored::warn_about_ignored(&spec.origin.ignored_settings);
     spec.origin.git = store::git_state(&Path::new(".").join(folder_of(file))).await;
     Ok(spec)
 }
@@ -136,8 +136,6 @@ pub(super) async fn finalize_job(global: &GlobalArgs, spec: JobSpec) -> Result<J
 /// Loads a job file, and fills in its defaults and the dimensions of its base model.
 pub async fn resolve_job(global: &GlobalArgs, file: &JobFileArgs) -> Result<JobSpec> {
     let mut spec = JobSpec::load(&file.path, &file.overrides).map_err(job::explain_parse_error)?;
-    spec.origin.ignored_settings =
-        crate::retired::warn_about_settings(Some(&file.path), &file.overrides);
     apply_defaults(global, &mut spec, Some(folder_of(file))).await?;
     warn_if_sharded_is_ignored(&mut spec, Some(&file.path), &file.overrides);
     Ok(spec)
@@ -147,7 +145,7 @@ pub async fn resolve_job(global: &GlobalArgs, file: &JobFileArgs) -> Result<JobS
 pub(super) fn apply_resume_overrides(old_spec: &JobSpec, overrides: &[String]) -> Result<JobSpec> {
     let mut spec = job::apply_resume_overrides(&LinkedAlgorithms, old_spec, overrides)?;
     warn_if_sharded_is_ignored(&mut spec, None, overrides);
-    crate::retired::warn_about_ignored(&spec.origin.ignored_settings);
+    crate::ignored::warn_about_ignored(&spec.origin.ignored_settings);
     Ok(spec)
 }
 
@@ -158,11 +156,11 @@ fn warn_if_sharded_is_ignored(spec: &mut JobSpec, file: Option<&Path>, overrides
     }
 
     // In `spec`, an explicit `false` looks like the default.
-    let settings = crate::retired::explicit_settings(file, overrides);
+    let settings = crate::ignored::explicit_settings(file, overrides);
     if settings.get("output").is_some_and(|section| section.get("sharded").is_some()) {
         let reason = "a single file needs output.dtype = \"f32\" and no output.shard_size";
         let message = format!("output.sharded = false has no effect on `{}`: {reason}", spec.name);
-        crate::retired::warn_once("output.sharded", &message);
+        crate::ignored::warn_once("output.sharded", &message);
         spec.origin.ignored_settings.push(IgnoredSetting::new("output.sharded", reason));
     }
 }

@@ -9,11 +9,11 @@ mod network;
 
 use std::time::Duration;
 
+use api::ExitClass;
 use api::records::{Goodput, JobStatus, KIND_JOB, KIND_REPLICAS, Phase, PhaseChange, Workload};
 use api::spec::WorkloadSpec;
 use api::spec::buckets::PublishOutcome;
 use api::spec::command::KIND_COMMAND;
-use api::{ExitClass, retired};
 use client::{ClientError, ClusterClient, CoordinatorState, CoordinatorView, WaitReasons};
 use coordinator_core::kinds::workload;
 use serde_json::json;
@@ -116,7 +116,7 @@ pub async fn show(global: &GlobalArgs, name: &str) -> Result<()> {
             results::add_results(global, &mut document, &model.key, None).await;
         }
         wait_reasons.add_to_json(&mut document, kind, id);
-        output::print_json(&retired::workload_with_legacy_fields(&document));
+        output::print_json(&document);
         return Ok(());
     }
 
@@ -390,8 +390,7 @@ pub async fn status(global: &GlobalArgs) -> Result<()> {
     if global.json {
         let mut document = json!(status);
         document["has_majority"] = status.has_majority().into();
-        // These fields keep the output compatible with release ffd6ef9. `node` is a coordinator
-        // that responded.
+        // `node` is a coordinator that responded.
         let live_node =
             status.coordinators.iter().find(|node| node.state != CoordinatorState::Down);
         document["node"] = json!(status.leader.or(live_node.map(|node| node.node)));

@@ -61,7 +61,6 @@ pub async fn rerun(global: &GlobalArgs, args: &RerunArgs) -> Result<()> {
     let mut warnings = PrintedWarnings::default();
     let spec: WorkloadSpec = match &original.workload {
         Some((WorkloadSpec::Job(job), status)) => {
-            crate::retired::warn_about_settings(None, &args.overrides);
             let mut updated_job = request.build_job(&client, job, status).await?;
             let folder = updated_job.base_model_changed.then_some(Path::new("."));
             job_file::apply_defaults(global, &mut updated_job.job, folder).await?;

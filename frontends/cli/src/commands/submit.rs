@@ -448,7 +448,6 @@ async fn resume_with_overrides(
     name: &str,
     overrides: &[String],
 ) -> Result<api::Name> {
-    crate::retired::warn_about_settings(None, overrides);
     match client.resume(name, spec_with_overrides(client, name, overrides).await?).await {
         Err(error @ client::ClientError::NotFound(_)) => Err(CliError::from(error)
             .with_hint("`cluster store runs` lists the runs of other clusters")),

@@ -1,8 +1,8 @@
 //! `cluster workers`, `cluster drain` and `cluster undrain`.
 
+use api::Name;
 use api::protocol::command::Command;
 use api::records::{WorkerState, WorkerView};
-use api::{Name, retired};
 use clap::Args;
 
 use crate::args::{DrainArgs, GlobalArgs, WorkerNameArgs};
@@ -33,9 +33,7 @@ pub async fn list(global: &GlobalArgs, args: WorkersArgs) -> Result<()> {
 
     let workers = if args.all { client.all_workers().await? } else { client.workers().await? };
     if global.json {
-        workers
-            .iter()
-            .for_each(|worker| output::print_json(&retired::worker_with_legacy_fields(worker)));
+        workers.iter().for_each(output::print_json);
         return Ok(());
     }
 
@@ -71,7 +69,7 @@ pub async fn drain(global: &GlobalArgs, args: &DrainArgs) -> Result<()> {
         WorkerState::Drained => format!("worker `{name}` is drained"),
         state => format!("worker `{name}` is {state}: waiting for {tasks} to leave"),
     };
-    output::print_result(global, &retired::worker_with_legacy_fields(&worker), &message);
+    output::print_result(global, &worker, &message);
     Ok(())
 }
 
@@ -80,6 +78,6 @@ pub async fn undrain(global: &GlobalArgs, args: &WorkerNameArgs) -> Result<()> {
     let name: Name = args.worker.parse()?;
     let worker = connect(global).await?.undrain(&name).await?;
     let message = format!("worker `{name}` accepts tasks again");
-    output::print_result(global, &retired::worker_with_legacy_fields(&worker), &message);
+    output::print_result(global, &worker, &message);
     Ok(())
 }

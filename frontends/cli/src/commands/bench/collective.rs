@@ -19,7 +19,7 @@ use crate::args::{
     BenchCollectiveArgs, CollectiveOperation, GlobalArgs, MeasurementFlags, Pacing, TransportChoice,
 };
 use crate::error::{CliError, ErrorContext, Result};
-use crate::{output, retired};
+use crate::output;
 
 /// Approximate duration of the measurement of one case.
 const TARGET_CASE_DURATION: Duration = Duration::from_millis(500);
@@ -61,7 +61,6 @@ struct CaseResult {
 
 /// Runs the benchmark and prints the results.
 pub fn run(global: &GlobalArgs, args: &BenchCollectiveArgs) -> Result<()> {
-    args.retired.passed_flags().for_each(|(flag, reason)| retired::warn(flag, reason));
     if args.calls.hosts.is_some() && !matches!(args.transport, TransportChoice::Auto) {
         return Err(CliError::usage("--hosts needs --transport auto"));
     }
@@ -73,8 +72,7 @@ pub fn run(global: &GlobalArgs, args: &BenchCollectiveArgs) -> Result<()> {
 
     if global.json {
         output::print_json(&serde_json::json!({
-            "dtype": args.calls.dtype.name(), "reduction": "deterministic",
-            "loop": args.calls.pacing, "rows": rows,
+            "dtype": args.calls.dtype.name(), "loop": args.calls.pacing, "rows": rows,
         }));
         return Ok(());
     }

@@ -21,7 +21,7 @@ pub(super) fn of_step(step: &PipelineStep, written_keys: &[String]) -> Vec<Ignor
     for (key, is_ineffective, reason) in checks {
         if is_ineffective && written_keys.iter().any(|written| written == key) {
             let setting = IgnoredSetting::new(format!("steps.{}.{key}", step.name), reason);
-            crate::retired::warn_once(&setting.name, &setting.to_string());
+            crate::ignored::warn_once(&setting.name, &setting.to_string());
             settings.push(setting);
         }
     }

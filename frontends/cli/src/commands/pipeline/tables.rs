@@ -464,7 +464,7 @@ async fn build_job_spec(global: &GlobalArgs, mut keys: toml::Table) -> Result<Jo
 
     job_file::apply_defaults(global, &mut job, Some(&folder)).await?;
     let mut job = job_file::finalize_job(global, job).await?;
-    crate::retired::warn_about_ignored(&job.origin.ignored_settings);
+    crate::ignored::warn_about_ignored(&job.origin.ignored_settings);
     data::check_local_data(&job, Some(MAX_CHECKED_BYTES))?;
     Box::pin(models::kept_base::keep_base_model(global, &mut job)).await?;
     Ok(job)

@@ -104,7 +104,7 @@ impl SearchPlan {
             job_file::print_notes(note);
         }
         tuning::validate_spec(&spec).map_err(CliError::usage)?;
-        crate::retired::warn_about_ignored(&requests::search::ignored_settings(&spec));
+        crate::ignored::warn_about_ignored(&requests::search::ignored_settings(&spec));
 
         let explicit_name = resolve_option("name", args, &files, |it| it.run.name.clone());
         let name = match (

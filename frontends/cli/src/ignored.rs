@@ -1,5 +1,4 @@
-//! Warns about retired flags and settings, which earlier releases used but which no longer have an
-//! effect, and about other settings without effect.
+//! Warns about settings that have no effect.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -7,12 +6,6 @@ use std::sync::{Mutex, PoisonError};
 
 use api::document;
 use api::ignored::IgnoredSetting;
-use api::retired::{RetiredSetting, SETTINGS};
-
-/// Warns about a retired flag or setting.
-pub fn warn(name: &str, reason: &str) {
-    warn_once(name, &format!("`{name}` no longer has an effect: {reason}; you can remove it"));
-}
 
 /// Warns about those of the settings that have not had a warning yet.
 pub fn warn_about_ignored(settings: &[IgnoredSetting]) {
@@ -36,18 +29,4 @@ pub fn explicit_settings(file: Option<&Path>, overrides: &[String]) -> toml::Tab
     let mut table: toml::Table = text.parse().unwrap_or_default();
     let _ = api::job::apply_overrides(&mut table, overrides);
     table
-}
-
-/// Warns about retired settings in a file and in the `--set` values, and returns them.
-pub fn warn_about_settings(file: Option<&Path>, overrides: &[String]) -> Vec<IgnoredSetting> {
-    let table = explicit_settings(file, overrides);
-    let mut settings = Vec::new();
-    for RetiredSetting { section, key, explanation: reason } in SETTINGS {
-        if table.get(section).is_some_and(|section| section.get(key).is_some()) {
-            let name = format!("{section}.{key}");
-            warn(&name, reason);
-            settings.push(IgnoredSetting::new(name, reason));
-        }
-    }
-    settings
 }
