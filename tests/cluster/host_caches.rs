@@ -81,8 +81,8 @@ impl TestHost {
         shell(&self.folder, "du -sk cache/cohort | cut -f1").parse().expect("a number")
     }
 
-    /// Empties the cached files with these names. Emptying the `complete` marker simulates a cache
-    /// entry from an earlier release, which wrote empty markers.
+    /// Empties the cached files with these names. An entry with an empty `complete` file is not
+    /// sealed.
     fn truncate_cached_files(&self, names: &[&str]) {
         for name in names {
             shell(
@@ -153,7 +153,6 @@ fn damaged_entries_are_replaced_and_intact_ones_stay() {
     host.publish(1, 1);
 
     host.use_package(1, &[]);
-    host.truncate_cached_files(&["complete"]);
     assert!(!host.use_package(1, &[]));
     host.truncate_cached_files(&["complete", "__init__.py", "weights"]);
     assert!(host.use_package(1, &[]));

@@ -2,7 +2,7 @@
 //! search, and the runs started by schedules and triggers.
 //!
 //! Each run writes to a private folder (`tree.rs`), and its changes are merged into the user's folder when it finishes
-//! (`merge.rs`). A file is shared earlier if a run waits for it (`signals.rs`) or starts a job that may read it
+//! (`merge.rs`). A file is shared earlier only if its run starts a job that may read it
 //! (`publish.rs`). If several trials write the same file, the best trial's version stays (`best.rs`).
 //!
 //! The workers share a bookkeeping directory, the *ledger*, for each user folder:
@@ -16,7 +16,7 @@
 //!    lock                     shared by the run's tasks
 //!    start.json               a snapshot of the user's folder at the run's start
 //!    appended                 the files that the run opened for appending (`appends.rs`)
-//!    synced.json              the files that the run published or received (`synced.rs`)
+//!    synced.json              the files that the run published, or got back from its jobs (`synced.rs`)
 //!    requests, published      its clients' publish requests, and whether they made any
 //!    upper                    the run's changes; without an overlay, `copy` holds everything that it sees
 //!    host                     the host that has these changes, if `upper` links to a local disk (`local_changes.rs`)
@@ -35,7 +35,6 @@ mod moves;
 mod parents;
 mod publish;
 mod reads;
-mod signals;
 mod synced;
 mod tree;
 mod view;

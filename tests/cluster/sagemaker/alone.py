@@ -2,7 +2,6 @@
 
 import os
 import pathlib
-import re
 import socket
 import tempfile
 import uuid
@@ -51,8 +50,6 @@ with (
     log = str(cluster("logs", "second"))
     for expected in (f"`{home_dir}/rows`", f"`{tmp_dir}/rows`", "is discarded with it"):
         assert expected in log, log
-    retained_dir = re.findall("for up to a week in `(.*?)`", log)[0]
-    same(pathlib.Path(f"{retained_dir}{home_dir}/rows").read_text(), "job\n")
 
 # Results persist in a folder that the request names, and in the host's data folders.
 can_write_srv = os.access("/srv", os.W_OK)
@@ -65,8 +62,8 @@ with (
     start("results", script=f"{script}; echo 3 > $WORK", Environment=variables)
     end("results")
 
-    retained_dir = re.findall("for up to a week in `(.*?)`", str(cluster("logs", "results")))[0]
-    same(pathlib.Path(f"{retained_dir}/tmp/{UNIQUE_NAME}").read_text(), "3\n")
+    log = str(cluster("logs", "results"))
+    assert f"`/tmp/{UNIQUE_NAME}`" in log and "is discarded with it" in log, log
     same(pathlib.Path(requested_dir, "new/scores").read_text(), "1\n")
     same(pathlib.Path(data_dir, "scores").read_text(), "2\n")
 

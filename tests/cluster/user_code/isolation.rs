@@ -330,6 +330,10 @@ fn renames_in_a_trial_work_normally_or_log_why_they_failed() {
 
 #[test]
 fn a_running_trial_sees_files_that_the_user_creates() {
+    if lacks_user_namespaces() {
+        return;
+    }
+
     let folder = &*new_scratch_dir();
     run_shell(folder, "mkdir signals user");
     let script = "if [ $1 = 1 ]; then

@@ -11,10 +11,10 @@ mod eviction;
 #[cfg(test)]
 mod tests;
 
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 use std::time::{Duration, SystemTime};
-use std::{fs, io};
 
 use api::units::ByteSize;
 use serde::{Deserialize, Serialize};
@@ -22,7 +22,6 @@ use store::{LockFile, StoreError};
 
 use self::entry::{CacheEntry, EntryState};
 use self::eviction::{CacheRoot, DiskSpace};
-use super::container::deletion::force_remove_dir;
 use super::{ExecError, file_error};
 
 /// How often to check whether another process has released a lock.
@@ -42,21 +41,10 @@ pub(super) fn set_size_limit(limit: Option<ByteSize>) {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct HostCache(pub(crate) PathBuf);
 
-/// The result of inspecting an entry's files, ordered from best to worst.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Integrity {
-    Intact,
-    Unknown,
-    Damaged,
-}
-
 /// How to check and create an entry. Each function gets the entry's folder.
 pub(super) struct EntryRecipe<'a> {
     /// A quick check before every use.
     pub(super) is_usable: &'a dyn Fn(&Path) -> bool,
-    /// A thorough check for legacy entries. Earlier releases did not flush entries to disk, so
-    /// these may be damaged.
-    pub(super) inspect: &'a dyn Fn(&Path) -> Integrity,
     /// Whether to measure the entry before its use, and replace it if it has lost data.
     pub(super) verifies_size: bool,
     pub(super) build: &'a dyn Fn(&Path) -> Result<(), ExecError>,
@@ -65,7 +53,7 @@ pub(super) struct EntryRecipe<'a> {
 impl<'a> EntryRecipe<'a> {
     /// Returns a recipe with no checks.
     pub(super) fn new(build: &'a dyn Fn(&Path) -> Result<(), ExecError>) -> Self {
-        Self { is_usable: &|_| true, inspect: &|_| Integrity::Unknown, verifies_size: false, build }
+        Self { is_usable: &|_| true, verifies_size: false, build }
     }
 }
 
@@ -107,12 +95,12 @@ impl HostCache {
                 result => result.map_err(&lock_error)?,
             }
 
-            // An unverified entry cannot be replaced while a program is using it, so accept it
+            // An entry that has shrunk cannot be replaced while a program is using it, so accept it
             // eventually.
-            let accepts_unverified = is_repaired || attempts >= MAX_LOCK_ATTEMPTS;
+            let accepts_shrunk = is_repaired || attempts >= MAX_LOCK_ATTEMPTS;
             let is_ready = match entry.state(recipe) {
                 EntryState::Sealed => true,
-                EntryState::Unflushed | EntryState::Shrunk => accepts_unverified,
+                EntryState::Shrunk => accepts_shrunk,
                 EntryState::Missing => false,
             };
             if is_ready && entry.is_current_lock(&lock) {
@@ -132,10 +120,8 @@ impl HostCache {
                 continue;
             }
 
-            entry.restore_backup().map_err(file_error(&entry.folder))?;
             match entry.state(recipe) {
                 EntryState::Sealed => {}
-                EntryState::Unflushed => self.adopt_legacy_entry(&entry, recipe)?,
                 EntryState::Missing | EntryState::Shrunk => self.create(&entry, recipe)?,
             }
             is_repaired = true;
@@ -205,43 +191,6 @@ impl HostCache {
             entry.seal().map_err(file_error(&entry.folder))
         };
         self.retry_if_full(build_and_seal, lacks_disk_space, || drop(entry.delete_files()))
-    }
-
-    /// Seals or replaces an entry from an earlier release. The caller must hold its exclusive lock.
-    fn adopt_legacy_entry(
-        &self,
-        entry: &CacheEntry,
-        recipe: &EntryRecipe,
-    ) -> Result<(), ExecError> {
-        let folder_error = file_error(&entry.folder);
-        match (recipe.inspect)(&entry.folder) {
-            Integrity::Intact => self.write_with_eviction(|| entry.seal()).map_err(folder_error),
-            Integrity::Damaged => {
-                eprintln!("cluster: replacing the damaged `{}`", entry.folder.display());
-                self.create(entry, recipe)
-            }
-            Integrity::Unknown => {
-                // The entry's source may no longer be reachable, so keep the old copy until the new
-                // one exists.
-                let backup = entry.backup_path();
-                force_remove_dir(&backup).map_err(&folder_error)?;
-                fs::rename(&entry.folder, &backup).map_err(&folder_error)?;
-
-                match self.create(entry, recipe) {
-                    Ok(()) => force_remove_dir(&backup).map_err(folder_error),
-                    Err(error) if lacks_disk_space(&error) => {
-                        force_remove_dir(&backup).map_err(folder_error)?;
-                        self.create(entry, recipe)
-                    }
-                    Err(error) => {
-                        eprintln!(
-                            "cluster: warning: using the unverified copy cached by an earlier release: {error}"
-                        );
-                        fs::rename(&backup, &entry.folder).map_err(folder_error)
-                    }
-                }
-            }
-        }
     }
 }
 

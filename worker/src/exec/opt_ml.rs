@@ -7,10 +7,10 @@
 
 mod config;
 mod data;
+mod discarded;
 mod mounts;
 mod persistent;
 mod root;
-mod salvage;
 mod scratch;
 mod variables;
 
@@ -108,12 +108,12 @@ impl OptMlSpec {
     /// The name of `changes_dir` inside the folder that holds all of a process's changes.
     pub(crate) const CHANGES_DIR: &str = "mounts";
 
-    /// Saves the files that a job wrote to its private view of the host's folders, and returns a
-    /// line for the job's log. Does blocking I/O.
+    /// Returns a warning for the job's log that names the files in its private view of the host's
+    /// folders, which are about to be deleted. Does blocking I/O.
     ///
     /// `overlays_dir` holds all of the process's changes.
-    pub(crate) fn salvage_files(overlays_dir: &Path, salvage_dir: &Path) -> Option<String> {
-        salvage::salvage_files(&overlays_dir.join(Self::CHANGES_DIR).join(SCRATCH_DIR), salvage_dir)
+    pub(crate) fn discarded_files_warning(overlays_dir: &Path) -> Option<String> {
+        discarded::warning(&overlays_dir.join(Self::CHANGES_DIR).join(SCRATCH_DIR))
     }
 
     /// Writes the config files and prepares the data channels.

@@ -98,7 +98,6 @@ impl PythonEnvironment {
         let recipe = EntryRecipe {
             // A system upgrade may have removed the interpreter.
             is_usable: &|folder| folder.join("bin/python").exists(),
-            inspect: &integrity::inspect_and_recompile,
             verifies_size: self.is_fresh,
             build: &|folder| integrity::install_and_verify(&self.cache, folder, &install),
         };

@@ -288,12 +288,6 @@ impl RunFolders {
         force_remove_dir(&self.changes_dir(task))
     }
 
-    /// Returns where the worker keeps possible results that a process left in its overlays.
-    fn salvage_dir(&self, task: &TaskId) -> PathBuf {
-        let name = format!("{}-{}-{}", task.workload, task.generation, task.rank);
-        self.root.with_file_name("kept-files").join(name)
-    }
-
     /// Returns the working directory of a command whose source was uploaded.
     pub(crate) fn source_dir(&self, command: &Name) -> PathBuf {
         self.path(command, "source")

@@ -113,7 +113,7 @@ impl WorkingFolder {
             let view = RunView::open(self, &start, pid, overlay_control).ok();
             let first_accesses =
                 view.as_ref().and_then(|view| FirstAccessWatcher::watch(self, view).ok());
-            let _ = events.send(WatcherEvent::Started { start, view, first_accesses });
+            let _ = events.send(WatcherEvent::Started { view, first_accesses });
         }
 
         // Check that descriptors can be copied before the process enables interception.

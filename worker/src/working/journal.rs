@@ -114,10 +114,6 @@ impl Journal {
         self.writes.get(&path_key(path))
     }
 
-    pub(super) fn all_writes(&self) -> impl Iterator<Item = (&Path, &WriteRecord)> {
-        self.writes.iter().map(|(path, record)| (Path::new(path), record))
-    }
-
     pub(super) fn record_write(&mut self, path: &Path, record: WriteRecord) {
         self.appends.remove(&path_key(path));
         self.writes.insert(path_key(path), record);

@@ -435,7 +435,7 @@ impl<'a> Merger<'a> {
             && !run_metadata.is_dir()
             && !self.withheld_files.contains(&name)
         {
-            self.synced.record(path, &from, run_metadata, Some(&to.symlink_metadata()?))?;
+            self.synced.record(path, &from, run_metadata, &to.symlink_metadata()?)?;
         }
         result
     }

@@ -108,7 +108,7 @@ impl WorkingFolder {
 
             if !open_files.contains(&path) {
                 if let Some(copy) = view.copy_file_in(&source, &path)? {
-                    synced.record(&path, &source, &copy, Some(&user_metadata))?;
+                    synced.record(&path, &source, &copy, &user_metadata)?;
                 }
             } else if run_metadata.is_some() {
                 notes.add(format!(

@@ -30,7 +30,8 @@ struct SyncedFile {
     run_snapshot: FileSnapshot,
     /// The digest of the file's content. Empty for a symlink.
     digest: String,
-    /// The file in the user's folder at the time of the sync. `None` if it came from another run.
+    /// The file in the user's folder at the time of the sync. `None` if a worker of release 749135a6
+    /// copied it from another run.
     #[serde(rename = "real")]
     user_snapshot: Option<FileSnapshot>,
 }
@@ -55,7 +56,7 @@ impl SyncState {
         path: &Path,
         content_path: &Path,
         run_metadata: &Metadata,
-        user_metadata: Option<&Metadata>,
+        user_metadata: &Metadata,
     ) -> io::Result<()> {
         let digest = if run_metadata.is_file() {
             hash_prefix(content_path, run_metadata.len())?
@@ -67,7 +68,7 @@ impl SyncState {
             SyncedFile {
                 run_snapshot: FileSnapshot::from_metadata(run_metadata),
                 digest,
-                user_snapshot: user_metadata.map(FileSnapshot::from_metadata),
+                user_snapshot: Some(FileSnapshot::from_metadata(user_metadata)),
             },
         );
         Ok(())
@@ -103,13 +104,6 @@ impl SyncState {
             .user_snapshot
             .as_ref()
             .filter(|user_snapshot| user_snapshot.bytes == synced.run_snapshot.bytes)
-    }
-
-    /// Returns whether the run received this file from another run and has not changed it.
-    pub(super) fn is_received(&self, path: &Path, run_metadata: &Metadata) -> bool {
-        self.files.get(&path_key(path)).is_some_and(|it| {
-            it.user_snapshot.is_none() && it.run_snapshot.has_same_size_and_mtime(run_metadata)
-        })
     }
 
     /// Returns whether the run's file is unchanged since it was synced, or since it was copied at

@@ -1,8 +1,4 @@
 //! Gives the worker access to a working folder as its run sees it.
-//!
-//! Each overlay has its own path lookup cache, which also records failed lookups. The worker can
-//! thus detect that a run looked for a missing file, at no cost to the run. If the entry reappears
-//! after the cache is cleared, the run is polling.
 
 #![allow(unsafe_code, reason = "fspick and fsconfig have no safe form in our libraries")]
 
@@ -77,15 +73,7 @@ impl RunView {
             Mode::empty(),
             ResolveFlags::IN_ROOT,
         )?;
-        let mut view = Self { root: root.into(), overlay_control };
-
-        // `RESOLVE_CACHED` requires Linux 5.12.
-        if !view.clear_lookups()
-            || view.cached_lookup(Path::new(".")) == Some(rustix::io::Errno::INVAL)
-        {
-            view.overlay_control = None;
-        }
-        Ok(view)
+        Ok(Self { root: root.into(), overlay_control })
     }
 
     /// Returns the path through which the worker reaches one of the run's files.
@@ -93,33 +81,16 @@ impl RunView {
         fd_path(&self.root).join(path)
     }
 
-    pub(super) fn tracks_lookups(&self) -> bool {
-        self.overlay_control.is_some()
-    }
-
-    /// Returns whether the run failed to find `path` or one of its parents since the last
-    /// [`Self::clear_lookups`].
-    pub(super) fn has_looked_for(&self, path: &Path) -> bool {
-        self.tracks_lookups() && self.cached_lookup(path) == Some(rustix::io::Errno::NOENT)
-    }
-
-    fn cached_lookup(&self, path: &Path) -> Option<rustix::io::Errno> {
-        let resolve = ResolveFlags::CACHED | ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_XDEV;
-        openat2(&self.root, path, PATH_ONLY, Mode::empty(), resolve).err()
-    }
-
-    /// Clears the lookup cache with a no-op reconfiguration of the overlay. The run then also finds
-    /// files that other programs have added to the user's folder. Returns whether it succeeded.
-    pub(super) fn clear_lookups(&self) -> bool {
-        self.overlay_control.as_ref().is_some_and(|overlay_control| {
-            let fd = c_long::from(overlay_control.as_raw_fd());
-            let none = c_long::from(0);
-            // SAFETY: this command takes no key and no value, so the call touches no memory.
-            unsafe {
-                libc::syscall(libc::SYS_fsconfig, fd, FSCONFIG_CMD_RECONFIGURE, none, none, none)
-                    == 0
-            }
-        })
+    /// Clears the overlay's lookup cache, which also holds failed lookups, with a no-op
+    /// reconfiguration. The run then finds files that other programs have added to the user's folder.
+    pub(super) fn clear_lookups(&self) {
+        let Some(overlay_control) = &self.overlay_control else { return };
+        let fd = c_long::from(overlay_control.as_raw_fd());
+        let none = c_long::from(0);
+        // SAFETY: this command takes no key and no value, so the call touches no memory.
+        unsafe {
+            libc::syscall(libc::SYS_fsconfig, fd, FSCONFIG_CMD_RECONFIGURE, none, none, none)
+        };
     }
 
     /// Opens a path's parent folder, creating it if needed. Does not follow symlinks, which could

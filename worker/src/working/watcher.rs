@@ -8,25 +8,21 @@ use std::{fs, io};
 
 use api::protocol::environment::PRIVATE_REQUESTS_DIR;
 
+use super::WorkingFolder;
 use super::reads::FirstAccessWatcher;
-use super::signals::SignalReceiver;
 use super::synced::SyncState;
 use super::view::RunView;
-use super::{StartSnapshot, WorkingFolder};
 use crate::tasks::run_folder::notes::LogNotes;
 
 /// How often to check for requests from `cluster` CLI processes inside the run.
 const REQUEST_POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// The pause between scans for files that the run is waiting for, as a multiple of the scan's
-/// duration.
-const SCAN_PAUSE_FACTOR: u32 = 20;
-const MIN_SCAN_PAUSE: Duration = Duration::from_millis(400);
-const MAX_SCAN_PAUSE: Duration = Duration::from_secs(30);
+/// How often to clear the overlay's lookup cache. Until then, a file that the run has looked for in
+/// vain stays missing, even if the user creates it.
+const LOOKUP_CLEAR_INTERVAL: Duration = Duration::from_secs(2);
 
 pub(super) enum WatcherEvent {
     /// The program is about to start.
     Started {
-        start: StartSnapshot,
         view: Option<RunView>,
         first_accesses: Option<FirstAccessWatcher>,
     },
@@ -67,15 +63,13 @@ fn watch(working_folder: &WorkingFolder, events: &Receiver<WatcherEvent>, notes:
             ));
         }
     };
-    let mut signals = None;
-    let mut run_view = None;
+    let mut run_view: Option<RunView> = None;
     let mut access_watcher = None;
-    let mut next_scan = Instant::now() + MIN_SCAN_PAUSE;
+    let mut lookups_cleared_at = Instant::now();
 
     loop {
         match events.recv_timeout(REQUEST_POLL_INTERVAL) {
-            Ok(WatcherEvent::Started { start, view, first_accesses }) => {
-                signals = Some(SignalReceiver::new(working_folder, start, notes));
+            Ok(WatcherEvent::Started { view, first_accesses }) => {
                 run_view = view;
                 access_watcher = first_accesses;
             }
@@ -95,11 +89,11 @@ fn watch(working_folder: &WorkingFolder, events: &Receiver<WatcherEvent>, notes:
             }));
         }
 
-        let now = Instant::now();
-        if let Some(signals) = signals.as_mut().filter(|_| now >= next_scan) {
-            log_error(signals.scan(run_view.as_ref()));
-            let pause = (now.elapsed() * SCAN_PAUSE_FACTOR).clamp(MIN_SCAN_PAUSE, MAX_SCAN_PAUSE);
-            next_scan = Instant::now() + pause;
+        if let Some(view) = &run_view
+            && lookups_cleared_at.elapsed() >= LOOKUP_CLEAR_INTERVAL
+        {
+            view.clear_lookups();
+            lookups_cleared_at = Instant::now();
         }
     }
     log_error(record_unread_files(working_folder, access_watcher.as_mut()));

@@ -2,9 +2,8 @@
 //!
 //! ```text
 //! NAME           made by one process
-//! NAME/complete  the seal: the entry's size, written after its files have reached the disk. Earlier releases left it empty
+//! NAME/complete  the seal: the entry's size, written after its files have reached the disk
 //! NAME.lock      held exclusively while the entry is made or deleted, and shared by its users; its time is the last use
-//! NAME.old       the entry of an earlier release, while it is being replaced
 //! ```
 
 use std::collections::HashSet;
@@ -32,8 +31,6 @@ pub(super) struct CacheEntry {
 pub(super) enum EntryState {
     /// Absent, incomplete or unusable.
     Missing,
-    /// Completed by an earlier release without a flush, so a power cut may have lost some data.
-    Unflushed,
     /// Smaller than when it was sealed.
     Shrunk,
     Sealed,
@@ -85,19 +82,6 @@ impl CacheEntry {
         Self { folder: cache.join(name), lock_path: cache.join(format!("{name}.lock")) }
     }
 
-    pub(super) fn backup_path(&self) -> PathBuf {
-        self.lock_path.with_extension("old")
-    }
-
-    /// Restores the old copy if a process was killed while replacing it.
-    pub(super) fn restore_backup(&self) -> io::Result<()> {
-        if self.folder.join(SEAL_FILE).exists() || !self.backup_path().join(SEAL_FILE).exists() {
-            return Ok(());
-        }
-        self.delete_files()?;
-        fs::rename(self.backup_path(), &self.folder)
-    }
-
     pub(super) fn open_lock(&self) -> io::Result<LockFile> {
         create_lock_file(&self.lock_path)
     }
@@ -111,11 +95,11 @@ impl CacheEntry {
     pub(super) fn state(&self, recipe: &EntryRecipe) -> EntryState {
         // With a shared home folder, another host may just have created or evicted the entry.
         refresh_lookups(&self.folder.with_file_name(""), &self.folder);
-        if !self.folder.join(SEAL_FILE).exists() || !(recipe.is_usable)(&self.folder) {
+        let Some(sealed_size) = self.sealed_size().filter(|_| (recipe.is_usable)(&self.folder))
+        else {
             return EntryState::Missing;
-        }
+        };
 
-        let Some(sealed_size) = self.sealed_size() else { return EntryState::Unflushed };
         if recipe.verifies_size
             && FolderSize::measure(&self.folder).content_bytes < sealed_size.content_bytes
         {
@@ -149,7 +133,6 @@ impl CacheEntry {
         let Some(lock) = lock_if_unused(&self.lock_path) else { return false };
         self.is_current_lock(&lock)
             && self.delete_files().is_ok()
-            && force_remove_dir(&self.backup_path()).is_ok()
             && fs::remove_file(&self.lock_path).is_ok()
     }
 }

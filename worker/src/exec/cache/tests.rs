@@ -1,5 +1,7 @@
 //! Tests cache eviction and repair on real folders.
 
+use std::fs;
+
 use super::downloads::DownloadCache;
 use super::*;
 
@@ -46,30 +48,15 @@ fn evicts_the_oldest_unused_entry_of_any_kind_first() {
 }
 
 #[test]
-fn an_entry_of_an_earlier_release_is_verified_or_replaced() {
-    for (integrity, has_source, expected) in [
-        (Integrity::Intact, true, Some("old")),
-        (Integrity::Unknown, true, Some("new")),
-        (Integrity::Unknown, false, Some("old")),
-        (Integrity::Damaged, true, Some("new")),
-        (Integrity::Damaged, false, None),
-    ] {
-        let root = tempfile::tempdir().expect("a folder");
-        let cache = HostCache(root.path().join("images"));
-        write_entry(&cache.0.join("a"), b"old").expect("written");
-        fs::write(cache.0.join("a/complete"), "").expect("written");
+fn an_entry_with_an_empty_seal_is_replaced() {
+    let root = tempfile::tempdir().expect("a folder");
+    let cache = HostCache(root.path().join("images"));
+    write_entry(&cache.0.join("a"), b"old").expect("written");
+    fs::write(cache.0.join("a/complete"), "").expect("written");
 
-        let build = |folder: &Path| match has_source {
-            true => write_entry(folder, b"new"),
-            false => Err(ExecError::NoUv("offline".into())),
-        };
-        let result =
-            cache.ensure("a", &EntryRecipe { inspect: &|_| integrity, ..EntryRecipe::new(&build) });
-        let content =
-            result.map(|(folder, _)| fs::read_to_string(folder.join("file")).expect("read"));
-        assert_eq!(content.ok().as_deref(), expected, "{integrity:?}, {has_source}");
-        assert!(!cache.0.join("a.old").exists());
-    }
+    let build = |folder: &Path| write_entry(folder, b"new");
+    let (folder, _lock) = cache.ensure("a", &EntryRecipe::new(&build)).expect("made");
+    assert_eq!(fs::read_to_string(folder.join("file")).expect("read"), "new");
 }
 
 #[test]

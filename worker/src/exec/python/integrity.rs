@@ -5,8 +5,6 @@ use std::fs::{self, File};
 use std::io::Read;
 use std::path::{Path, PathBuf};
 
-use super::bytecode::compile_bytecode;
-use crate::exec::cache::Integrity;
 use crate::exec::cache::downloads::{DownloadCache, UV_DOWNLOADS};
 use crate::exec::container::deletion::force_remove_dir;
 use crate::exec::{ExecError, HostCache, file_error};
@@ -14,6 +12,14 @@ use crate::exec::{ExecError, HostCache, file_error};
 /// The file system block size. A power loss drops whole blocks, so a truncated file's length is a
 /// multiple of this size.
 const BLOCK_BYTES: u64 = 4096;
+
+/// The result of inspecting an entry's files, ordered from best to worst.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Integrity {
+    Intact,
+    Unknown,
+    Damaged,
+}
 
 /// Runs `install` for a folder. If uv's cache turns out to be damaged, installs again with an empty
 /// cache.
@@ -41,16 +47,6 @@ pub(super) fn install_and_verify(
         );
     }
     Ok(())
-}
-
-/// Checks an environment and, if it is intact, regenerates its bytecode. `RECORD` does not cover
-/// bytecode, so damage there would go undetected.
-pub(super) fn inspect_and_recompile(environment: &Path) -> Integrity {
-    let integrity = inspect_entry(environment);
-    if integrity == Integrity::Intact {
-        compile_bytecode(environment);
-    }
-    integrity
 }
 
 /// Checks an environment, or a cache entry with added packages.

@@ -490,8 +490,7 @@ impl RunFolderLease {
             drop(views);
             for task in &tasks {
                 let overlays_dir = run_folders.overlays_dir(task);
-                let salvage_dir = run_folders.salvage_dir(task);
-                if let Some(line) = OptMlSpec::salvage_files(&overlays_dir, &salvage_dir) {
+                if let Some(line) = OptMlSpec::discarded_files_warning(&overlays_dir) {
                     notes.add(line);
                 }
             }
