@@ -5,7 +5,7 @@ use crate::support::{CoordinatorGroup, FakeWorker, deploy, hello, job_spec, name
 use api::diagnosis::finding::{FlightReport, FlightSource};
 use api::diagnosis::flight::FlightLog;
 use api::protocol::session::{RankOrder, RankReport, WorkerMessage};
-use api::{ExitClass, Rank, TaskId};
+use api::{ExitClass, TaskId};
 use client::{ClientError, ClusterClient};
 use tokio::task::JoinHandle;
 
