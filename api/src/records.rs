@@ -236,9 +236,6 @@ pub struct JobStatus {
     /// results, such as the CPU type. With `determinism = "strict"`, only ranks with the same
     /// fingerprint can continue the job.
     pub fingerprint: Option<String>,
-    /// The compatibility level that a worker needs to resume from what the workload has saved.
-    #[serde(skip_serializing_if = "crate::is_default")]
-    pub resume_level: u32,
     /// Whether the ranks avoid hierarchical collectives, because a GPU ran out of memory with them.
     #[serde(skip_serializing_if = "crate::is_default")]
     pub flat_collectives: bool,

@@ -80,7 +80,7 @@ class UpgradingCluster(Cluster):
                 worker.name = "{name}"
                 worker.slots = 1
                 worker.labels.role = "{WORKER_ROLES.get(name, "none")}"
-                # Release db08755 ignores COHORT_HOST_LABEL, and uses TCP only with this setting.
+                # The ranks use TCP, as they would between hosts.
                 worker.shared_memory = false
                 http.listen = "127.0.0.1:{http_ports[node_index]}"
                 http.apps_port = {app_ports[node_index]}
@@ -302,7 +302,7 @@ def check_requests(clients: EndpointClients) -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("cluster", type=Path, help="the new program")
-    parser.add_argument("former", type=Path, help="the program of db08755 or a later release")
+    parser.add_argument("former", type=Path, help="the program of 749135a6")
     parser.add_argument("--steps", type=int, default=400, help="must outlast the upgrade")
     args = parser.parse_args()
     program = args.cluster.resolve()

@@ -113,6 +113,7 @@ class SimulatedWorker:
                 "resources": {"cpus": 8, "memory": "32GiB", "endpoint_slots": 1},
                 "incarnation": 1,
                 "version": "simulated",
+                "level": 8,
                 "takes_secrets": True,
                 "tasks": list(self.tasks.values()),
             }
@@ -192,6 +193,8 @@ class SimulatedWorker:
             case "kill", _:
                 self.counts.kills += json.dumps(task) in self.tasks
                 self.end(task, cause="killed", reason=message["reason"])
+            case "upload", _:
+                self.outbox.put_nowait({"message": "uploaded", "request": message["request"]})
             case "check", _:
                 response = {"message": "checked", "request": message["request"], "failed": []}
                 self.outbox.put_nowait(response)

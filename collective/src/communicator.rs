@@ -31,20 +31,18 @@ pub enum Transport {
     Tcp,
 }
 
-/// The version of the exchanges between ranks. All ranks of a group must use the same one. Results
-/// have the same bits with each.
+/// How the ranks exchange data. All ranks of a group must use the same protocol. Results have the
+/// same bits with each.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Protocol {
-    /// Every rank connects to every other. Earlier releases know only this protocol, so a job uses
-    /// it during a rolling upgrade.
+    /// Every rank connects to every other. The buffers are smaller, so a job falls back to this
+    /// protocol after a GPU has run out of memory.
     Flat,
     /// Exchanges follow the hosts, and the ranks of a large group connect only to the peers that
-    /// they use.
-    Hierarchical,
-    /// Like `Hierarchical`, but a reduction over TCP keeps enough data in flight to fill a link
-    /// with a long round trip.
+    /// they use. A reduction over TCP keeps enough data in flight to fill a link with a long round
+    /// trip.
     #[default]
-    DeepPipeline,
+    Hierarchical,
 }
 
 /// The settings that a rank needs to join a group.

@@ -7,8 +7,8 @@ use std::time::Duration;
 use api::diagnosis::profile::{
     MAX_PROFILED_RANKS, MAX_PROFILED_STEPS, ProfileProgress, ProfileRequest, ProfileResponse,
 };
+use api::protocol::session::CURRENT_LEVEL;
 use api::records::{Phase, Workload};
-use api::spec::command::CommandSpec;
 use api::{Generation, Rank, WorkloadSpec};
 use tonic::Status;
 
@@ -51,7 +51,7 @@ pub(crate) async fn query_profile(
             // A new leader learns of the tasks when their workers reconnect.
             return Err(Status::unavailable(cannot_profile("its worker is not connected")));
         };
-        if location.worker_level < CommandSpec::PROFILE_LEVEL {
+        if location.worker_level < CURRENT_LEVEL {
             let reason = format!("upgrade its worker `{}` to this release", location.worker);
             return Err(Status::failed_precondition(cannot_profile(&reason)));
         }

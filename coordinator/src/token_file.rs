@@ -20,8 +20,7 @@ pub fn previous_token_file(token_file: &Path, id: &str) -> PathBuf {
     previous_tokens_dir(token_file).join(id)
 }
 
-/// Returns the id of the token in a file, or a placeholder if the file is unreadable. The result is
-/// never empty, because peers take an empty id to mean an earlier release.
+/// Returns the id of the token in a file, or a placeholder if the file is unreadable.
 pub(crate) fn token_id_in_file(path: &Path) -> String {
     read_token(path).map_or_else(|_| "unreadable".to_owned(), |token| token_id(&token))
 }

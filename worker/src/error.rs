@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use api::protocol::connect::ConnectError;
+use api::protocol::session::OLDEST_LEVEL;
 use store::StoreError;
 
 /// Why a worker cannot start or continue.
@@ -22,6 +23,15 @@ pub enum WorkerError {
     Identity {
         /// The coordinator's message.
         reason: String,
+    },
+    /// The leader's release is older than a rolling upgrade supports.
+    #[error(
+        "the leader's release is too old (compatibility level {level}, expected at least \
+         {OLDEST_LEVEL}): stop all coordinators, and start them with this `cluster` program"
+    )]
+    OutdatedLeader {
+        /// The leader's compatibility level.
+        level: u32,
     },
     /// Another worker uses the folder.
     #[error(

@@ -16,9 +16,11 @@ use api::protocol::connect::{
     LEADER_KEY, LazyConnection, REVOKED_KEY, STORE_MARK_KEY, TOKEN_KEY, endpoint, token_metadata,
 };
 use api::protocol::members::AddressBook;
-use api::protocol::session::{CoordinatorMessage, MAX_MESSAGE_BYTES, WorkerHello, WorkerMessage};
+use api::protocol::session::{
+    CoordinatorMessage, MAX_MESSAGE_BYTES, OLDEST_LEVEL, WorkerHello, WorkerMessage,
+};
 use api::{Address, NodeId};
-use store::{SigningKeys, WorkerKey, build_task_secrets};
+use store::WorkerKey;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
@@ -101,6 +103,8 @@ enum DisconnectReason {
     Denied(String),
     /// The leader does not recognize this worker's identity.
     Revoked(String),
+    /// The leader has this compatibility level, which is too low.
+    OutdatedLeader(u32),
     /// The worker's token, key or certificate was replaced.
     CredentialsRenewed,
     /// The store is no longer mounted, which can only be reported in a new hello.
@@ -152,7 +156,8 @@ impl Session {
         self.store_check.clone()
     }
 
-    /// Keeps the worker connected until `stop`. Fails only if the cluster rejects the worker.
+    /// Keeps the worker connected until `stop`. Fails only if the cluster rejects the worker, or
+    /// its first leader is too old.
     pub(crate) async fn run(mut self, stop: CancellationToken) -> Result<(), WorkerError> {
         let mut backoff = MIN_BACKOFF;
         let mut next_index = 0;
@@ -203,6 +208,13 @@ impl Session {
                     // Keep trying: this coordinator may be the only misconfigured one, and giving
                     // up would stop the tasks.
                     error!(%address, reason, "refused by a coordinator; tasks continue");
+                }
+                DisconnectReason::OutdatedLeader(level) => {
+                    let refusal = WorkerError::OutdatedLeader { level };
+                    if !self.ever_connected {
+                        return Err(refusal);
+                    }
+                    error!(%address, "{refusal}; tasks continue");
                 }
                 DisconnectReason::Redirected(leader) if hint_count < MAX_LEADER_HINTS => {
                     debug!(%address, %leader, "the coordinator reports another coordinator as leader");
@@ -387,10 +399,11 @@ impl Session {
                 continue;
             }
             return match decode(&frame)? {
+                CoordinatorMessage::Welcome { .. } if frame.level < OLDEST_LEVEL => {
+                    Err(DisconnectReason::OutdatedLeader(frame.level))
+                }
                 CoordinatorMessage::Welcome { node, heartbeat } => {
                     info!(%node, %address, "connected to the leader");
-                    self.ledger.set_leader_level(frame.level);
-                    self.ledger.set_leader_reads_merged_logs(frame.reads_merged_logs);
                     let heartbeat = heartbeat.0.max(MIN_HEARTBEAT);
                     Ok(LeaderConnection { leader: node, channel, inbound, heartbeat })
                 }
@@ -404,19 +417,6 @@ impl Session {
         if !addresses.is_empty() {
             self.options.coordinators.save_members(frame.changes, &addresses);
         }
-    }
-
-    /// Derives the task's secrets from the cluster token if an older leader sent none. The worker
-    /// is sure to have that token, because older leaders accept no other credential.
-    fn with_secrets(&self, mut message: CoordinatorMessage) -> CoordinatorMessage {
-        if let CoordinatorMessage::Start { task, assignment, tenant, secrets, .. } = &mut message
-            && secrets.is_none()
-        {
-            let keys = SigningKeys::from_token(self.options.credentials.secret.clone());
-            let project = tenant.as_ref().map(|it| it.project.as_str());
-            *secrets = Some(Box::new(build_task_secrets(&keys, task, assignment, 0, project, "")));
-        }
-        message
     }
 
     async fn exchange_messages(
@@ -468,7 +468,7 @@ impl Session {
                                 run.abort();
                             }
                         }
-                        Ok(message) => if self.commands.send(self.with_secrets(message)).await.is_err() {
+                        Ok(message) => if self.commands.send(message).await.is_err() {
                             return DisconnectReason::Stopped;
                         },
                         Err(disconnect) => return disconnect,

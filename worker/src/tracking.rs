@@ -141,8 +141,7 @@ async fn forward_request(State(mut state): State<ProxyState>, mut request: Reque
     };
 
     match response.await {
-        // A coordinator that cannot serve MLflow, for example an older release, sends a gRPC error
-        // with HTTP status 200.
+        // A coordinator that cannot serve MLflow sends a gRPC error with HTTP status 200.
         Ok(response) if response.headers().contains_key("grpc-status") => {
             unavailable("the leader coordinator does not serve MLflow's API")
         }

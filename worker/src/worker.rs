@@ -365,7 +365,7 @@ fn session_options(
         buffers_metric_points: true,
         accepts_task_secrets: true,
         has_rank_sockets: true,
-        level: api::spec::command::CommandSpec::LEVEL,
+        level: api::protocol::session::CURRENT_LEVEL,
         snapshot_address: snapshots.address,
         isolation,
         missing_capabilities,

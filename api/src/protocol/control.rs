@@ -294,7 +294,7 @@ fn handle_order(order: RankOrder, control: &ControlSocket, sender: &Sender<RankO
 mod tests {
     use super::*;
     use crate::ids::{Rank, Secret};
-    use crate::protocol::session::Regroup;
+    use crate::protocol::session::{Collectives, Regroup};
     use crate::units::TimeSpan;
 
     #[test]
@@ -320,8 +320,11 @@ mod tests {
         };
         // Orders are handled in sequence, so receiving this marker proves that the earlier orders
         // were handled.
-        let marker_order =
-            || RankOrder::Peers { generation: Generation(0), addresses: Vec::new(), level: 0 };
+        let marker_order = || RankOrder::Peers {
+            generation: Generation(0),
+            addresses: Vec::new(),
+            collectives: Collectives::Hierarchical,
+        };
         let receive_order = || orders.next(Duration::from_secs(60)).expect("an order");
 
         send_order(stop_order());

@@ -6,6 +6,7 @@
 //! operations.
 
 mod assignment;
+mod level;
 mod rank;
 mod secrets;
 
@@ -15,6 +16,7 @@ pub use api_job::MAX_MESSAGE_BYTES;
 use serde::{Deserialize, Serialize};
 
 pub use self::assignment::{Assignment, Regroup, ServeAssignment, TrainAssignment};
+pub use self::level::{CURRENT_LEVEL, Collectives, OLDEST_LEVEL};
 pub use self::rank::{FINAL_FLIGHT_LOG_REQUEST, RankMessage, RankOrder, RankReport, StopCause};
 pub use self::secrets::TaskSecrets;
 use crate::diagnosis::flight::FlightLog;
@@ -182,26 +184,22 @@ pub struct WorkerHello {
     pub incarnation: u64,
     /// The version of the worker's binary.
     pub version: String,
-    /// Whether the worker supports [`CoordinatorMessage::Offload`]. Earlier releases do not.
+    /// Whether the worker can run a [`CoordinatorMessage::Offload`], which needs the cluster token.
     #[serde(default)]
     #[serde(rename = "takes_offloads")]
     pub supports_offloads: bool,
-    /// Whether the worker buffers metric points until [`CoordinatorMessage::Upload`]. Earlier
-    /// releases upload all points immediately.
+    /// Always true. Without it, a leader of level 8 sends no [`CoordinatorMessage::Upload`].
     #[serde(default)]
     #[serde(rename = "holds_points")]
     pub buffers_metric_points: bool,
-    /// Whether the worker gets task secrets from the leader. Earlier releases derive them from the
-    /// token.
+    /// Always true. Without it, a leader of level 8 refuses to renew secrets.
     #[serde(default)]
     #[serde(rename = "takes_secrets")]
     pub accepts_task_secrets: bool,
-    /// Whether a command's program can act as a rank and save checkpoints through the worker.
-    /// Earlier releases do not support this.
+    /// Always true. Without it, a leader of level 8 adds no rank of a command on this worker.
     #[serde(default)]
     pub has_rank_sockets: bool,
-    /// The highest spec version ([`level`](crate::spec::command::CommandSpec::level)) of a command
-    /// that the worker can read.
+    /// The worker's compatibility level. The leader refuses one below [`OLDEST_LEVEL`].
     #[serde(default)]
     pub level: u32,
     /// The address at which the worker exchanges in-memory checkpoints with other workers, if any.
@@ -210,8 +208,7 @@ pub struct WorkerHello {
     /// Which projects the worker can serve under strict isolation (`cluster roles on --strict`).
     #[serde(default)]
     pub isolation: super::tenant::IsolationSupport,
-    /// The capabilities that failed the worker's startup check. Workers of earlier releases report
-    /// none, so they get all kinds of work.
+    /// The capabilities that failed the worker's startup check.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub missing_capabilities: Vec<super::capabilities::MissingCapability>,
     /// The tasks that have ended, and whose [`TaskEvent::Saved`] is still to come.
@@ -348,8 +345,7 @@ pub enum CoordinatorMessage {
         /// The task's project, if roles are enabled.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         tenant: Option<Box<Tenant>>,
-        /// The task's secrets. `None` if the leader runs an earlier release, in which case the
-        /// worker derives them from the token.
+        /// The task's secrets. The coordinator adds them when it sends the leader's order.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         secrets: Option<Box<TaskSecrets>>,
         /// Whether this worker may respond with [`SetupFailure::Declined`]. True if other workers

@@ -43,8 +43,7 @@ pub struct Tenant {
     pub url: String,
 }
 
-/// Which projects a worker can serve with `--strict`. Workers of earlier releases do not report
-/// this, and serve none.
+/// Which projects a worker can serve with `--strict`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct IsolationSupport {
@@ -70,12 +69,12 @@ impl IsolationSupport {
 
     /// Explains why the worker does not serve all projects, as a phrase that follows its name.
     pub fn describe_restriction(&self) -> String {
-        match (&self.project, self.unsupported_reason.as_str()) {
-            (Some(project), _) => format!("serves only project `{project}`"),
-            (None, "") => "runs an earlier release, which cannot confine tasks as `--strict` requires: upgrade it".into(),
-            (None, unsupported_reason) => format!(
-                "cannot confine tasks as `--strict` requires, because {unsupported_reason}: fix \
-                 that, or dedicate it to one project with `cluster worker --project NAME`"
+        match &self.project {
+            Some(project) => format!("serves only project `{project}`"),
+            None => format!(
+                "cannot confine tasks as `--strict` requires, because {}: fix that, or dedicate it \
+                 to one project with `cluster worker --project NAME`",
+                self.unsupported_reason
             ),
         }
     }

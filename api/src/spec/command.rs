@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::ids::{Generation, Name, Rank, Secret};
 use crate::job::{CheckpointPolicy, RankCount, RecoveryPolicy};
+use crate::protocol::session::{CURRENT_LEVEL, OLDEST_LEVEL};
 use crate::queue::QueueOptions;
 use crate::records::checkpoint::CheckpointInfo;
 use crate::resources::{InstanceType, TaskResources};
@@ -248,65 +249,15 @@ pub struct CommandSpec {
 }
 
 impl CommandSpec {
-    /// The highest [`Self::level`] that this release knows.
-    pub const LEVEL: u32 = Self::PROFILE_LEVEL;
-    /// The level from which workers can stream and shuffle channels.
-    pub const STREAMING_LEVEL: u32 = 3;
-    /// The level from which workers decrypt every sealed variable, also for requirements.
-    pub const SEALED_VARIABLES_LEVEL: u32 = 3;
-    /// The level from which workers support sharded models and hierarchical collectives.
-    pub const LARGE_MODEL_LEVEL: u32 = 4;
-    /// The level from which workers and leaders support replica groups, standbys, and the reports
-    /// of fitting sizes and hardware errors.
-    pub const SHARDED_RECOVERY_LEVEL: u32 = 5;
-    /// The level from which replicas explain their predictions.
-    pub const EXPLAINER_LEVEL: u32 = 6;
-    /// The level from which workers start Spark and Ray, and install added packages.
-    pub const DATA_ENGINE_LEVEL: u32 = 7;
-    /// The level from which ranks can sum their gradients in bf16, and keep more data in flight.
-    pub const BF16_GRADIENTS_LEVEL: u32 = 8;
-    /// The level from which ranks record profiles.
-    pub const PROFILE_LEVEL: u32 = 9;
-    /// The level from which ranks multiply in FP8.
-    pub const FP8_LEVEL: u32 = 9;
-    /// The level from which a transform can resume with another header setting or content type.
-    pub const REVISED_TRANSFORM_LEVEL: u32 = 9;
-    /// The level from which Python algorithms follow [`DATA_FILES_VARIABLE`].
-    pub const DATA_FILES_LEVEL: u32 = 9;
+    /// Returns the lowest compatibility level of a worker that can run this command.
+    pub fn min_worker_level(&self) -> u32 {
+        let is_revised_transform =
+            self.transform.as_ref().is_some_and(|work| work.batch.revision > 0);
+        // A worker of level 8 would read all files, unlike the other ranks or a later attempt.
+        let selects_files =
+            !self.channels.is_empty() && self.environment.contains_key(DATA_FILES_VARIABLE);
 
-    /// Returns the protocol level that a worker needs to read this spec. A worker with a lower
-    /// level would fail to read the spec and disconnect, so the leader does not send it such tasks.
-    pub fn level(&self) -> u32 {
-        if self.transform.as_ref().is_some_and(|work| work.batch.revision > 0) {
-            return Self::REVISED_TRANSFORM_LEVEL;
-        }
-        // An earlier worker would read all files, unlike the other ranks or a later attempt.
-        if !self.channels.is_empty() && self.environment.contains_key(DATA_FILES_VARIABLE) {
-            return Self::DATA_FILES_LEVEL;
-        }
-        if !self.added_modules().is_empty() || self.module() == Some(FOLLOW_MODULE) {
-            return Self::DATA_ENGINE_LEVEL;
-        }
-        if self.group_size() > 1 {
-            return Self::SHARDED_RECOVERY_LEVEL;
-        }
-        if !self.streamed_channels.is_empty() || !self.shuffle_seeds.is_empty() {
-            return Self::STREAMING_LEVEL;
-        }
-
-        let uses_stored_image = self.image.as_ref().is_some_and(|it| it.digest.is_some());
-        let uses_level_2_module = matches!(self.module(), Some(BUILD_MODULE | FUNCTION_MODULE));
-        let has_sealed_variable = self.environment.values().any(|it| it.starts_with(SEALED_PREFIX));
-        let command_level = if has_sealed_variable {
-            Self::SEALED_VARIABLES_LEVEL
-        } else if uses_stored_image || uses_level_2_module {
-            2
-        } else {
-            0
-        };
-        // A batch transform that adds record ids needs level 1.
-        let transform_level = |work: &BatchWork| work.model.level().max(work.batch.adds_ids.into());
-        self.transform.as_deref().map_or(0, transform_level).max(command_level)
+        if is_revised_transform || selects_files { CURRENT_LEVEL } else { OLDEST_LEVEL }
     }
 
     /// The default recovery policy. A user's program may pause for any length of time between two
@@ -555,8 +506,8 @@ pub struct CommandAssignment {
     /// The user who has submitted the command.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub user: String,
-    /// The conditions that the worker watches for in the metric points. Not part of `spec`, where
-    /// earlier releases would reject them.
+    /// The conditions that the worker watches for in the metric points. Not part of `spec`, because
+    /// workers of level 8 read them here.
     #[serde(default, skip_serializing_if = "MetricWatch::is_empty")]
     pub watch: MetricWatch,
     /// The command's folder isolation, kept out of `spec` for the same reason.
@@ -575,8 +526,7 @@ pub struct CommandAssignment {
     /// The newest committed checkpoint that the program has saved through a worker.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restore: Option<CheckpointInfo>,
-    /// The generation's secret. `None` if the leader runs an earlier release, which supports
-    /// neither programs as ranks nor their checkpoints.
+    /// The generation's secret. `None` for the program of a replica.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub secret: Option<Secret>,
     /// Whether the process is a spare: a standby that can replace a lost rank. `rank` is then
@@ -594,7 +544,7 @@ pub struct CommandAssignment {
     /// Whether the command has asked for spares, whose hosts need to know what the program imports.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_spares: bool,
-    /// Where the command's in-memory checkpoints are. `None` if the leader runs an earlier release.
+    /// Where the command's in-memory checkpoints are, if it has any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub snapshots: Option<SnapshotPeers>,
 }
@@ -646,26 +596,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_sealed_variable_needs_a_worker_that_can_decrypt_it() {
-        let mut spec = CommandSpec::new("a".parse().expect("a name"), vec!["true".into()]);
-        spec.environment.insert("LR".into(), "0.1".into());
-        assert_eq!(spec.level(), 0);
-
-        spec.environment.insert("DB_PASSWORD".into(), format!("{SEALED_PREFIX}0a"));
-        assert_eq!(spec.level(), CommandSpec::SEALED_VARIABLES_LEVEL);
-    }
-
-    #[test]
     fn a_job_that_selects_its_files_needs_a_worker_that_does_so() {
         let mut spec = CommandSpec::new("a".parse().expect("a name"), vec!["true".into()]);
         spec.environment.insert(DATA_FILES_VARIABLE.into(), "dataset".into());
-        assert_eq!(spec.level(), 0, "without channels, it reads no files");
+        assert_eq!(spec.min_worker_level(), OLDEST_LEVEL, "without channels, it reads no files");
 
         spec.channels.insert("train".into(), "file:///data".into());
-        assert_eq!(spec.level(), CommandSpec::DATA_FILES_LEVEL);
+        assert_eq!(spec.min_worker_level(), CURRENT_LEVEL);
 
         spec.environment.clear();
-        assert_eq!(spec.level(), 0, "a job of an earlier release");
+        assert_eq!(spec.min_worker_level(), OLDEST_LEVEL, "a job of an earlier release");
     }
 
     #[test]

@@ -218,7 +218,6 @@ mod tests {
         request.apply(&"llama".parse().expect("a name"), "transformer", &mut model)?;
 
         assert_eq!(model.needs_conversion(), model.program.is_some());
-        assert_eq!(model.level() == CommandSpec::LARGE_MODEL_LEVEL, model.program.is_some());
         Ok(model.program.map(|program| program.resources.gpus))
     }
 

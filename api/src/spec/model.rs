@@ -11,7 +11,7 @@ pub use self::failed_check::{CHECKED_GAIN_METRIC, FAILED_CHECK_FILE};
 use crate::ids::Step;
 use crate::samples::SampleTally;
 use crate::spec::command::CommandSpec;
-use crate::spec::engine::variables::{CONVERT_VARIABLE, ENGINE_MODULE, ENGINE_VARIABLES};
+use crate::spec::engine::variables::{CONVERT_VARIABLE, ENGINE_MODULE};
 
 /// Maximum number of containers in a model, as in SageMaker.
 pub const MAX_CONTAINERS: usize = 15;
@@ -87,19 +87,6 @@ impl ModelArtifact {
         let container_programs =
             containers.filter_map(|container| container.artifact.program.as_deref_mut());
         container_programs.chain(self.program.as_deref_mut())
-    }
-
-    /// Returns the protocol level that a worker needs to serve this model and its containers.
-    pub fn level(&self) -> u32 {
-        let has_engine_settings = ENGINE_VARIABLES.iter().any(|name| self.has_engine_setting(name));
-        let own_level =
-            if self.sharded || has_engine_settings { CommandSpec::LARGE_MODEL_LEVEL } else { 0 };
-
-        let containers = self.chain.iter().flat_map(|chain| &chain.containers);
-        containers
-            .map(|container| container.artifact.level())
-            .chain(self.program.as_deref().map(CommandSpec::level))
-            .fold(own_level, u32::max)
     }
 
     /// Returns whether the files are in Cohort's format, and must be converted for vLLM.

@@ -126,10 +126,10 @@ impl Exchanges {
             self.spawn_watchdog("nccl-watchdog", poll, move || comm_to_abort.abort()),
         )?;
 
-        // The flat protocol ignores hosts, as earlier releases do.
+        // The flat protocol ignores hosts.
         let host_ids = match cpu_group.protocol() {
             Protocol::Flat => vec![0; world_size as usize],
-            Protocol::Hierarchical | Protocol::DeepPipeline => cpu_group.host_ids(),
+            Protocol::Hierarchical => cpu_group.host_ids(),
         };
         let flight_log = GroupFlightLog::for_cpu_group(cpu_group);
         Ok(NcclGroup::new(self.clone(), comm, flight_log, rank, host_ids))

@@ -36,11 +36,8 @@ const MAGIC: [u8; 4] = *b"CHHS";
 const VERSION: u8 = 3;
 const NONCE_BYTES: usize = 32;
 const PROOF_BYTES: usize = 32;
-/// Set in the hello's transport byte for every protocol but [`Protocol::Flat`].
-const HIERARCHICAL_FLAG: u8 = 0x80;
-/// Also set for [`Protocol::DeepPipeline`].
-const DEEP_PIPELINE_FLAG: u8 = 0x40;
-const PROTOCOL_FLAGS: u8 = HIERARCHICAL_FLAG | DEEP_PIPELINE_FLAG;
+/// The bits of the hello's transport byte that are set for [`Protocol::Hierarchical`].
+const PROTOCOL_FLAGS: u8 = 0xc0;
 
 type Nonce = [u8; NONCE_BYTES];
 type Proof = [u8; PROOF_BYTES];
@@ -85,8 +82,7 @@ impl RankIdentity {
     fn protocol_flag(&self) -> u8 {
         match self.protocol {
             Protocol::Flat => 0,
-            Protocol::Hierarchical => HIERARCHICAL_FLAG,
-            Protocol::DeepPipeline => HIERARCHICAL_FLAG | DEEP_PIPELINE_FLAG,
+            Protocol::Hierarchical => PROTOCOL_FLAGS,
         }
     }
 

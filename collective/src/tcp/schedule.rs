@@ -15,9 +15,9 @@ use std::ops::Range;
 
 use crate::communicator::Protocol;
 
-/// The lead in segments, in the protocols before [`Protocol::DeepPipeline`].
+/// The lead in segments with [`Protocol::Flat`].
 const SHORT_LEAD_SEGMENTS: usize = 2;
-/// The lead in bytes with [`Protocol::DeepPipeline`]. At 32 Gbit/s, a link carries this in 2 ms.
+/// The lead in bytes with [`Protocol::Hierarchical`]. At 32 Gbit/s, a link carries this in 2 ms.
 const DEEP_LEAD_BYTES: usize = 8 << 20;
 /// Upper size limit of one partial of a segment.
 const MAX_SEGMENT_BYTES: usize = 256 << 10;
@@ -89,7 +89,7 @@ impl<'a> SegmentSchedule<'a> {
 
     /// Sets the lead that `protocol` prescribes.
     pub(crate) fn with_protocol(mut self, protocol: Protocol) -> Self {
-        if protocol == Protocol::DeepPipeline {
+        if protocol == Protocol::Hierarchical {
             // The payloads to all peers share this rank's link.
             let peers = self.chunks.len().saturating_sub(1).max(1);
             let bytes_per_segment = peers * self.segment_len * self.element_bytes;
@@ -167,7 +167,7 @@ mod tests {
     #[test]
     fn pieces_cover_the_payload_and_results_follow_their_partials() {
         let lens = [0, 1, 5, 20_000, 300_000, 1_000_003, 5_000_003];
-        let protocols = [Protocol::Hierarchical, Protocol::DeepPipeline];
+        let protocols = [Protocol::Flat, Protocol::Hierarchical];
         for (len, protocol) in lens.into_iter().flat_map(|len| protocols.map(|it| (len, it))) {
             for (sends_results, partial_counts) in
                 [(false, [1, 3, 2]), (true, [1, 3, 2]), (true, [0, 3, 0])]

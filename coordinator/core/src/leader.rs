@@ -60,7 +60,6 @@ mod program;
 mod queue;
 mod reconcile;
 mod regroup;
-mod releases;
 mod replica_groups;
 mod replicas;
 mod reports;

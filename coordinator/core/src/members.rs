@@ -65,8 +65,6 @@ pub struct MembershipChange {
 /// The state that a coordinator of this cluster has just reported.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct MemberReport {
-    /// Whether the coordinator's release supports membership changes.
-    pub supports_membership_changes: bool,
     /// Whether the coordinator has no log and is waiting to be added.
     pub is_waiting_to_join: bool,
     /// Whether the coordinator knows the current members and has loaded the archive of old records.
@@ -168,12 +166,7 @@ impl RaftMembership {
             step = self.plan_removal(node, leader, reports)?;
         }
 
-        match reports.iter().find(|(_, report)| !report.supports_membership_changes) {
-            Some((node, _)) if step != MembershipStep::Done => Err(Rejection::Conflict(format!(
-                "coordinator {node} runs an earlier release, which cannot change the members: upgrade it first"
-            ))),
-            _ => Ok(step),
-        }
+        Ok(step)
     }
 
     fn plan_addition(
@@ -316,12 +309,8 @@ mod tests {
         running_nodes: &[u64],
     ) -> String {
         let change = MembershipChange { add: add.map(member), remove: remove.map(NodeId) };
-        let healthy_report = MemberReport {
-            supports_membership_changes: true,
-            is_waiting_to_join: true,
-            is_ready: true,
-            applied_index: 5,
-        };
+        let healthy_report =
+            MemberReport { is_waiting_to_join: true, is_ready: true, applied_index: 5 };
         let reports = running_nodes.iter().map(|node| (NodeId(*node), healthy_report)).collect();
 
         let mut leader = NodeId(1);
@@ -394,12 +383,8 @@ mod tests {
     #[test]
     fn only_an_empty_coordinator_joins_and_it_votes_when_it_has_caught_up() {
         let change = MembershipChange { add: Some(member(2)), remove: None };
-        let ready_report = MemberReport {
-            supports_membership_changes: true,
-            is_waiting_to_join: false,
-            is_ready: true,
-            applied_index: 5_000,
-        };
+        let ready_report =
+            MemberReport { is_waiting_to_join: false, is_ready: true, applied_index: 5_000 };
         let next_step = |members: &RaftMembership, report| {
             members.next_step(
                 &change,
@@ -412,10 +397,6 @@ mod tests {
         let rejection =
             |report| next_step(&single_member, report).expect_err("refused").to_string();
         assert!(rejection(ready_report).contains("started its own cluster"));
-        assert!(
-            rejection(MemberReport { is_waiting_to_join: true, ..MemberReport::default() })
-                .contains("earlier release")
-        );
 
         let Ok(MembershipStep::Commit(two_members, _)) =
             next_step(&single_member, MemberReport { is_waiting_to_join: true, ..ready_report })

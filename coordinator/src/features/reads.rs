@@ -170,8 +170,6 @@ fn distribute_records(json: &[u8], reads: Vec<PendingRead>) {
 struct LeaderStream {
     leader: Option<NodeId>,
     stream: Option<(mpsc::UnboundedSender<pb::FeaturesRequest>, Streaming<pb::ExecuteReply>)>,
-    /// Whether the leader runs an earlier release that lacks the streaming call.
-    lacks_streaming: bool,
 }
 
 impl LeaderStream {
@@ -186,21 +184,14 @@ impl LeaderStream {
         mut rpc: ClusterClient<Channel>,
         request: tonic::Request<pb::FeaturesRequest>,
     ) -> Result<Response<pb::ExecuteReply>, Status> {
-        if !self.lacks_streaming {
-            let response = timeout(FORWARD_TIMEOUT, self.exchange(&mut rpc, &request)).await;
-            match response
-                .map_err(|_| Status::unavailable("the leader does not respond: try again"))?
-            {
-                Ok(Some(reply)) => return Ok(Response::new(reply)),
-                Err(status) if status.code() == Code::Unimplemented => self.lacks_streaming = true,
-                // The error came from the leader, not from the transport.
-                Err(status) if status.source().is_none() => return Err(status),
-                // The stream has ended or broken. The plain call below reconnects.
-                Ok(None) | Err(_) => {}
-            }
+        let response = timeout(FORWARD_TIMEOUT, self.exchange(&mut rpc, &request)).await;
+        match response.map_err(|_| Status::unavailable("the leader does not respond: try again"))? {
+            Ok(Some(reply)) => Ok(Response::new(reply)),
+            // The error came from the leader, not from the transport.
+            Err(status) if status.source().is_none() => Err(status),
+            // The stream has ended or broken. A plain call reconnects.
+            Ok(None) | Err(_) => rpc.features(request).await,
         }
-
-        rpc.features(request).await
     }
 
     /// Sends one request and waits for its reply. The stream is kept only once the reply has

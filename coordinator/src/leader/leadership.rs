@@ -11,10 +11,9 @@ use api::audit::AuditEvent;
 use api::caller::Caller;
 use api::diagnosis::profile::ProfileRequest;
 use api::protocol::command::Command;
-use api::protocol::session::{WorkerHello, WorkerMessage};
+use api::protocol::session::{CURRENT_LEVEL, WorkerHello, WorkerMessage};
 use api::queue::QueueView;
 use api::records::WorkerView;
-use api::spec::command::CommandSpec;
 use api::spec::serving::RequestLoad;
 use api::spending::{IdleResource, SpendingQuery};
 use api::{Generation, Name, Rank};
@@ -128,8 +127,8 @@ impl RankQuery {
     /// Returns the session over which the query reaches a task, if there is one. A worker of an
     /// earlier release would end its session on an order that it does not know.
     pub(crate) fn session_to(&self, location: &TaskLocation) -> Option<SessionId> {
-        let is_unknown_order = matches!(self, Self::Profile { .. })
-            && location.worker_level < CommandSpec::PROFILE_LEVEL;
+        let is_unknown_order =
+            matches!(self, Self::Profile { .. }) && location.worker_level < CURRENT_LEVEL;
         location.session.filter(|_| !is_unknown_order)
     }
 }

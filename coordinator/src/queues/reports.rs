@@ -3,7 +3,7 @@
 //!
 //! Coordinators report every second, even without new requests. While any coordinator is silent,
 //! the leader falls back to polling. The silent coordinator may still be storing requests: it may
-//! be cut off only from the leader, or run an earlier release that sends no reports.
+//! be cut off only from the leader.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

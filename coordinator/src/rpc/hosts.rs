@@ -20,7 +20,7 @@ use store::{BucketBackend, Store};
 use tokio::sync::{broadcast, mpsc};
 use tokio::time::{Instant, timeout, timeout_at};
 
-/// Longer than the workers' own store timeout. Workers of earlier releases never respond.
+/// Longer than the workers' own store timeout.
 const WORKER_REPORT_TIMEOUT: Duration = Duration::from_secs(15);
 /// The number of probes that can be queued for a session.
 const MAX_QUEUED_PROBES: usize = 8;

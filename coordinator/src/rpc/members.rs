@@ -153,27 +153,16 @@ async fn query_statuses(
     addresses.remove(&peers.node);
 
     let applied_index = peers.raft.status().applied_index;
-    let local_status = MemberReport {
-        supports_membership_changes: true,
-        is_waiting_to_join: false,
-        is_ready: true,
-        applied_index,
-    };
+    let local_status = MemberReport { is_waiting_to_join: false, is_ready: true, applied_index };
     let mut statuses = BTreeMap::from([(peers.node, local_status)]);
 
     let probes =
         addresses.into_iter().map(|(node, address)| peers.probe(node, address, STATUS_TIMEOUT));
     for reply in join_all(probes).await.into_iter().flatten() {
-        // Releases without membership changes do not report a cluster id.
-        let supports_membership_changes = !reply.cluster_id.is_empty();
         let is_waiting_to_join = reply.members.is_empty() && reply.applied_index == 0;
         let is_ready = reply.has_archive && reply.changes >= members.change_count;
-        let status = MemberReport {
-            supports_membership_changes,
-            is_waiting_to_join,
-            is_ready,
-            applied_index: reply.applied_index,
-        };
+        let status =
+            MemberReport { is_waiting_to_join, is_ready, applied_index: reply.applied_index };
         statuses.insert(NodeId(reply.node), status);
     }
     statuses

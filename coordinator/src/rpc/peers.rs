@@ -106,9 +106,7 @@ impl PeerClients {
         let mut rpc = self.client_at(address).ok()?;
         let status_call = rpc.status(self.forwarded_request(pb::StatusRequest::default()));
         let reply = tokio::time::timeout(timeout, status_call).await.ok()?.ok()?.into_inner();
-        // Earlier releases do not report a cluster id.
-        let is_same_cluster = reply.cluster_id.is_empty() || reply.cluster_id == self.cluster_id;
-        (reply.node == node.0 && is_same_cluster).then_some(reply)
+        (reply.node == node.0 && reply.cluster_id == self.cluster_id).then_some(reply)
     }
 
     /// Fails if no majority is reachable. The error lists the coordinators to start.

@@ -105,7 +105,7 @@ impl SecretRotation<'_> {
             match action {
                 // The token that decrypts the keys is lost, so start over from the current token.
                 _ if cannot_decrypt => self.request_id.clone_into(&mut versions[0].request),
-                RenewalAction::Renew => self.renew(versions).await?,
+                RenewalAction::Renew => self.renew(versions)?,
                 _ => self.retire(&keys, versions, action == RenewalAction::ForceRetire).await?,
             }
 
@@ -162,28 +162,7 @@ impl SecretRotation<'_> {
         }
     }
 
-    async fn renew(&self, versions: &mut Vec<SecretVersion>) -> Result<(), Status> {
-        let coordinators = self.coordinator_token_ids().await;
-        let outdated_coordinators = coordinators.iter().filter(|(_, id)| id.as_deref() == Some(""));
-        let workers = self
-            .authenticator
-            .token_check
-            .workers
-            .all()
-            .into_iter()
-            .filter(|it| it.is_earlier_release);
-        let outdated_hosts = Vec::from_iter(
-            (outdated_coordinators.map(|(name, _)| name.clone()))
-                .chain(workers.map(|it| format!("worker {}", it.name))),
-        );
-        if !outdated_hosts.is_empty() {
-            return Err(Status::failed_precondition(format!(
-                "hosts on an earlier release cannot switch to a new {}: first upgrade {}",
-                self.secret_kind.display_name(),
-                format_names(outdated_hosts.into_iter())
-            )));
-        }
-
+    fn renew(&self, versions: &mut Vec<SecretVersion>) -> Result<(), Status> {
         let secret = random_hex::<SECRET_BYTES>().map_err(|it| Status::internal(it.to_string()))?;
         let last_since_ms = versions.last().map_or(0, |it| it.since_ms);
         versions.push(SecretVersion {
@@ -326,8 +305,8 @@ impl SecretRotation<'_> {
         coordinators.chain(workers).collect()
     }
 
-    /// Returns the id of the token that each coordinator would restart with. The id is empty for an
-    /// earlier release, and `None` for an unreachable coordinator.
+    /// Returns the id of the token that each coordinator would restart with. The id is `None` for
+    /// an unreachable coordinator.
     async fn coordinator_token_ids(&self) -> BTreeMap<String, Option<String>> {
         let probes = self.peers.raft.members().members.into_iter().map(|member| async move {
             let id = match member.node == self.peers.node {

@@ -16,7 +16,9 @@ use api::pb::worker_session_server::WorkerSession;
 use api::pb::{CoordinatorFrame, WorkerFrame};
 use api::protocol::command::Command;
 use api::protocol::connect::STORE_MARK_KEY;
-use api::protocol::session::{CoordinatorMessage, WorkerHello, WorkerMessage};
+use api::protocol::session::{
+    CURRENT_LEVEL, CoordinatorMessage, OLDEST_LEVEL, WorkerHello, WorkerMessage,
+};
 use coordinator_core::SessionId;
 use coordinator_core::members::RaftMembership;
 use futures::stream::{self, Stream};
@@ -145,7 +147,7 @@ fn open_session(
         acknowledgements,
         closer: closer.clone(),
         offloads: Arc::default(),
-        uploads: Some(Arc::default()),
+        uploads: Arc::default(),
         claim: None,
     };
     (
@@ -209,7 +211,7 @@ impl SessionWriter {
                     json,
                     examine: probe_key,
                     reads_merged_logs: true,
-                    level: api::spec::command::CommandSpec::LEVEL,
+                    level: CURRENT_LEVEL,
                     ..CoordinatorFrame::default()
                 };
                 if members_changed {
@@ -281,7 +283,7 @@ impl SessionReader {
         self.validate_hello(&hello)?;
         if self.handle.claim.is_none() {
             let TokenCheck { keys, workers } = &self.service.token_check;
-            workers.register(keys, self.session.0, self.handle.closer.clone(), &hello)?;
+            workers.register(keys, self.session.0, self.handle.closer.clone(), &hello);
         }
 
         if let Some(claim) = &self.handle.claim {
@@ -304,8 +306,7 @@ impl SessionReader {
         info!(session = self.session.0, %worker, tasks = task_count, "a worker has connected");
         self.handle.acknowledgements.mark_forwarded(sequence);
         let session = self.session;
-        let mut handle = self.handle.clone();
-        handle.uploads.take_if(|_| !hello.buffers_metric_points);
+        let handle = self.handle.clone();
         self.send_to_leader(LeaderLoopEvent::WorkerConnected { session, hello, sequence, handle })
             .await?;
         Ok((worker, sequence))
@@ -329,6 +330,13 @@ impl SessionReader {
                 "the worker belongs to cluster `{}`, but the coordinator belongs to \
                  `{cluster_id}`: check `cluster.id`",
                 hello.cluster_id.chars().take(80).collect::<String>(),
+            )));
+        }
+        if hello.level < OLDEST_LEVEL {
+            return Err(Status::permission_denied(format!(
+                "the worker's release is too old (compatibility level {}, expected at least \
+                 {OLDEST_LEVEL}): restart it with the same `cluster` program as the coordinators",
+                hello.level
             )));
         }
         Ok(())

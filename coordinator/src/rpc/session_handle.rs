@@ -100,8 +100,7 @@ pub(crate) struct SessionHandle {
     pub(crate) acknowledgements: Arc<AckTracker>,
     pub(crate) closer: SessionCloser,
     pub(crate) offloads: Arc<Mutex<PendingOffloads>>,
-    /// `None` if the worker does not buffer metric points.
-    pub(crate) uploads: Option<Arc<PendingUploads>>,
+    pub(crate) uploads: Arc<PendingUploads>,
     /// The worker's own credentials, or `None` if it uses the cluster token.
     pub(crate) claim: Option<WorkerClaim>,
 }
@@ -159,7 +158,7 @@ impl SessionHandle {
     /// Requests an upload of the metric points of a workload's idle replicas. Returns once the
     /// worker has tried, or the session has ended.
     pub(crate) async fn request_upload(self, workload: Name) {
-        let Some(uploads) = &self.uploads else { return };
+        let uploads = &self.uploads;
         let request_id = uploads.last_request_id.fetch_add(1, Ordering::Relaxed);
         let (reply, done_rx) = oneshot::channel();
         lock(&uploads.reply_channels).insert(request_id, reply);
@@ -169,9 +168,7 @@ impl SessionHandle {
 
     /// Delivers the worker's response to [`Self::request_upload`].
     pub(crate) fn complete_upload(&self, request_id: u64) {
-        if let Some(reply) =
-            self.uploads.as_ref().and_then(|it| lock(&it.reply_channels).remove(&request_id))
-        {
+        if let Some(reply) = lock(&self.uploads.reply_channels).remove(&request_id) {
             let _ = reply.send(());
         }
     }

@@ -7,7 +7,6 @@ use std::sync::{Arc, Mutex};
 use api::protocol::session::WorkerHello;
 use api::{Secret, lock};
 use store::SigningKeys;
-use tonic::Status;
 
 use crate::rpc::session_handle::SessionCloser;
 use crate::rpc::token::token_error;
@@ -17,8 +16,6 @@ use crate::rpc::token::token_error;
 pub(crate) struct TokenWorker {
     pub(crate) name: String,
     pub(crate) token: Secret,
-    /// Whether the worker runs an earlier release, which derives task secrets from its token.
-    pub(crate) is_earlier_release: bool,
 }
 
 /// The token workers by session id. Cheap to clone.
@@ -38,18 +35,10 @@ impl TokenWorkers {
         session: u64,
         closer: SessionCloser,
         hello: &WorkerHello,
-    ) -> Result<(), Status> {
+    ) {
         let name = hello.name.to_string();
         let token = hello.token.clone();
-        let worker = TokenWorker { name, token, is_earlier_release: !hello.accepts_task_secrets };
-        // The ring holds every version of the token and the signing key. A second version means
-        // that there has been a renewal.
-        let ring = keys.ring();
-        if worker.is_earlier_release && (ring.keys.len() > 1 || ring.tokens.len() > 1) {
-            return Err(Status::permission_denied(
-                "the worker runs an earlier release, which cannot switch to a renewed token or signing key: upgrade it",
-            ));
-        }
+        let worker = TokenWorker { name, token };
 
         let workers = self.clone();
         let token = worker.token.clone();
@@ -67,6 +56,5 @@ impl TokenWorkers {
             }
             lock(&workers.0).remove(&session);
         });
-        Ok(())
     }
 }

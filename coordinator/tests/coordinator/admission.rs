@@ -1,10 +1,11 @@
-//! Tests connection checks (cluster token, cluster id and certificates), and the errors for a port
-//! that is taken or closed.
+//! Tests connection checks (cluster token, cluster id, release and certificates), and the errors for
+//! a port that is taken or closed.
 
 use std::net::TcpListener;
 
 use crate::support::{CoordinatorGroup, FakeWorker, TOKEN, hello, job_spec, with_timeout};
 use api::config::{ClusterConfig, TlsSection};
+use api::protocol::session::{OLDEST_LEVEL, WorkerHello};
 use api::{ExitClass, Secret};
 use client::{ClientError, ClusterClient};
 use coordinator::{Coordinator, CoordinatorError};
@@ -46,6 +47,27 @@ async fn rejects_a_wrong_token_or_cluster_id_without_printing_tokens() {
 
     let client = group.client().await;
     assert!(client.workers().await.expect("lists").is_empty(), "a refused worker was registered");
+    group.stop_all().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn rejects_a_worker_below_the_oldest_level() {
+    let mut group = CoordinatorGroup::start(1).await;
+    let address = group.address(group.leader().await);
+    let attach =
+        |level| FakeWorker::attach(address, WorkerHello { level, ..hello("w1", 1, Vec::new()) });
+
+    let status = attach(OLDEST_LEVEL - 1).await.err().expect("too old");
+    assert_eq!(status.code(), Code::PermissionDenied, "{status}");
+    assert_eq!(
+        status.message(),
+        "the worker's release is too old (compatibility level 7, expected at least 8): restart it \
+         with the same `cluster` program as the coordinators"
+    );
+    let client = group.client().await;
+    assert!(client.workers().await.expect("lists").is_empty(), "a refused worker was registered");
+
+    attach(OLDEST_LEVEL).await.expect("the previous release attaches");
     group.stop_all().await;
 }
 

@@ -3,9 +3,9 @@
 use api::diagnosis::profile::{ProfileProgress, ProfileRequest, ProfileResponse, RankProfile};
 use api::protocol::command::Command;
 use api::protocol::session::{
-    CoordinatorMessage, RankOrder, RankReport, WorkerHello, WorkerMessage,
+    CURRENT_LEVEL, CoordinatorMessage, OLDEST_LEVEL, RankOrder, RankReport, WorkerHello,
+    WorkerMessage,
 };
-use api::spec::command::CommandSpec;
 use api::{ExitClass, Step};
 use client::ClusterClient;
 
@@ -34,7 +34,7 @@ async fn start_job(level: u32) -> (CoordinatorGroup, ClusterClient, FakeWorker) 
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_leader_passes_on_the_request_and_the_page() {
-    let (mut group, client, mut worker) = start_job(CommandSpec::PROFILE_LEVEL).await;
+    let (mut group, client, mut worker) = start_job(CURRENT_LEVEL).await;
     let page = RankProfile { first_step: Step(5), ..RankProfile::default() };
     let respond = async {
         let (task, order) = worker.expect_rank_order().await;
@@ -51,7 +51,7 @@ async fn the_leader_passes_on_the_request_and_the_page() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_worker_of_an_earlier_release_never_gets_the_order() {
-    let (mut group, client, mut worker) = start_job(CommandSpec::PROFILE_LEVEL - 1).await;
+    let (mut group, client, mut worker) = start_job(OLDEST_LEVEL).await;
     let error = client.execute::<ProfileProgress>(&profile_command()).await.expect_err("too old");
     assert_eq!(error.exit_class(), ExitClass::Conflict);
     assert!(error.to_string().contains("upgrade its worker `w1`"), "{error}");

@@ -188,12 +188,7 @@ impl ClusterAccess {
         if self.store_uri.is_empty()
             && let Some(credential) = self.credential()?
         {
-            return Ok(store::coordinator_store_config(
-                &self.coordinators,
-                &self.http,
-                &self.tls,
-                &credential,
-            ));
+            return Ok(store::coordinator_store_config(&self.coordinators, &self.tls, &credential));
         }
         self.host_store_config()
     }

@@ -188,10 +188,10 @@ impl From<checkpoint::RestoreError> for CliError {
 
 impl From<worker::WorkerError> for CliError {
     fn from(error: worker::WorkerError) -> Self {
-        use worker::WorkerError::{Connect, Denied, Identity, Locked, Options};
+        use worker::WorkerError::{Connect, Denied, Identity, Locked, Options, OutdatedLeader};
         let class = match &error {
             Denied { .. } | Identity { .. } => ExitClass::Denied,
-            Locked { .. } => ExitClass::Conflict,
+            Locked { .. } | OutdatedLeader { .. } => ExitClass::Conflict,
             Options(_) | Connect(_) => ExitClass::Usage,
             _ => ExitClass::Internal,
         };

@@ -60,8 +60,8 @@ pub async fn url_for_programs(
         && access.tls.is_enabled()
         && is_remote_loopback(listen_address, &reachable_address)
     {
-        // Probe the main port first. It is unusable if the coordinator runs an earlier release, or
-        // if its certificate lacks the host name in this URL.
+        // Probe the main port first. It is unusable if the coordinator's certificate lacks the host
+        // name in this URL.
         let main_port_url = format!("https://{reachable_address}");
         let client_builder = cluster_tls_client(&access.tls)?;
         let http_client = client_builder

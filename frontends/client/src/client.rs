@@ -308,7 +308,7 @@ impl ClusterClient {
     /// Returns the workers, including those that are lost or have left.
     ///
     /// # Errors
-    /// `Invalid` if the leader runs an older release that lacks this request.
+    /// See [`ClientError`].
     pub async fn all_workers(&self) -> Result<Vec<WorkerView>> {
         self.execute(&Command::AllWorkers).await
     }

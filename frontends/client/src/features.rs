@@ -116,7 +116,6 @@ impl ClusterClient {
         group: &str,
         batch: &FeatureBatch,
         only_store: Option<TargetStore>,
-        check_only: bool,
     ) -> Result<WriteSummary, BatchError> {
         // Only a batch with a single oversized record can exceed the limit.
         if batch.records.len() > MAX_BATCH_BYTES {
@@ -132,7 +131,7 @@ impl ClusterClient {
         let only_store = json!(only_store);
         let idempotency_key = random_hex::<16>().map_err(ClientError::from)?;
         let json_prefix = format!(
-            r#"{{"write":{{"only":{only_store},"check_only":{check_only},"key":"{idempotency_key}","first_row":1,"put":["#
+            r#"{{"write":{{"only":{only_store},"check_only":false,"key":"{idempotency_key}","first_row":1,"put":["#
         );
         self.send_with_row_error(group, [json_prefix.as_bytes(), &batch.records, b"]}}"].concat())
             .await

@@ -262,11 +262,7 @@ async fn read_endpoints(
 /// Returns the workers, including lost ones. Workers that left the cluster need no attention and
 /// are omitted.
 async fn read_workers(context: &RequestContext) -> Result<Vec<WorkerView>> {
-    let mut workers = match context.client.all_workers().await {
-        // The leader runs an older release.
-        Err(client::ClientError::Invalid(_)) => context.client.workers().await?,
-        result => result?,
-    };
+    let mut workers = context.client.all_workers().await?;
     workers.retain(|worker| worker.state != WorkerState::Left);
     Ok(workers)
 }

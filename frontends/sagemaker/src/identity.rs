@@ -143,17 +143,9 @@ impl IamCall<'_> {
 
     /// Finds a role or policy. That of another project does not exist for the caller.
     async fn find<K: Kind>(&self, title: &str) -> Result<Option<RecordOf<K>>> {
-        match self.look_up::<K>(title).await {
-            // During an upgrade, a leader from an earlier release does not know the kind.
-            Err(ClientError::Invalid(_)) => Ok(None),
-            result => Ok(result?),
-        }
-    }
-
-    async fn look_up<K: Kind>(&self, title: &str) -> Result<Option<RecordOf<K>>, ClientError> {
         match self.api.client.record::<K>(record_name(title).as_str()).await {
             Err(ClientError::NotFound(_) | ClientError::Denied(_)) => Ok(None),
-            result => result.map(Some),
+            result => Ok(Some(result?)),
         }
     }
 
@@ -177,13 +169,7 @@ impl IamCall<'_> {
         change: impl Fn(Option<K::Spec>) -> Result<K::Spec>,
     ) -> Result<K::Spec> {
         for _ in 0..MAX_ATTEMPTS {
-            let record = match self.look_up::<K>(title).await {
-                // An earlier release's leader cannot store the change.
-                Err(ClientError::Invalid(_)) if OPEN_OPERATIONS.contains(&self.operation()) => {
-                    return change(None);
-                }
-                result => result?,
-            };
+            let record = self.find::<K>(title).await?;
             let (name, precondition, current_spec) = match record {
                 Some(it) => (it.name, Precondition::Revision(it.revision), Some(it.spec)),
                 None => (record_name(title), Precondition::Absent, None),

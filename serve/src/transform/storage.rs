@@ -33,8 +33,6 @@ const MAX_FILES: usize = 500_000;
 /// than a folder.
 const OUTPUT_FILE_EXTENSIONS: [&str; 6] = ["csv", "jsonl", "ndjson", "json", "txt", "out"];
 const CONCURRENT_LOOKUPS: usize = 32;
-/// The folder of the messages by which processes announce that they can read shares of files.
-const ANNOUNCEMENTS: &str = "started";
 
 /// Returns how long to pause before looking for a message again. It grows with the wait so far.
 pub(super) fn poll_interval(waiting_since: Instant) -> Duration {
@@ -114,7 +112,7 @@ pub(super) struct TransformPlan {
     #[serde(rename = "cuts")]
     pub(super) limits: SplitLimits,
     pub(super) files: Vec<InputFile>,
-    /// Whether processes read only their shares of files. Earlier releases cannot.
+    /// Whether processes read only their shares of files.
     #[serde(default)]
     pub(super) uses_shares: bool,
 }
@@ -147,7 +145,7 @@ pub(super) struct TransformStorage {
 impl TransformStorage {
     /// Opens the storage and lists the input files.
     pub(super) async fn open(
-        TransformShard { batch, command, rank, instances, .. }: &TransformShard,
+        TransformShard { batch, command, .. }: &TransformShard,
         generation: Generation,
         config: &StoreSection,
     ) -> Result<(Self, Vec<InputFile>), StoreError> {
@@ -214,9 +212,6 @@ impl TransformStorage {
             false => None,
         };
         let storage = Self { inputs, ids, outputs, single_output, store, root, generation };
-        if *instances > 1 {
-            storage.put_message(&format!("{ANNOUNCEMENTS}/{}", rank.0), Bytes::new()).await?;
-        }
         Ok((storage, files.collect()))
     }
 
@@ -268,29 +263,8 @@ impl TransformStorage {
 
         let plan_key = format!("{}/plan-{}.json", self.root, self.generation.0);
         let total_bytes: u64 = plan.files.iter().map(|file| file.bytes).sum();
-        plan.uses_shares = total_bytes >= MIN_SHARED_BYTES
-            && self.wait_for_announcements(instances, &plan_key).await?;
+        plan.uses_shares = total_bytes >= MIN_SHARED_BYTES;
         put_or_get(store, &plan_key, plan).await
-    }
-
-    /// Returns true once all processes have announced themselves, or false if a plan is stored
-    /// first. During a rolling upgrade, an old process never announces itself, but stores a plan.
-    async fn wait_for_announcements(
-        &self,
-        instances: u32,
-        plan_key: &str,
-    ) -> Result<bool, StoreError> {
-        let folder = self.message_key(ANNOUNCEMENTS);
-        let started_at = Instant::now();
-        loop {
-            let announced = retry_for(self.store.retry_window, || self.store.list(&folder)).await?;
-            if announced.len() >= instances as usize {
-                return Ok(true);
-            } else if self.find_object(plan_key).await?.is_some() {
-                return Ok(false);
-            }
-            tokio::time::sleep(poll_interval(started_at)).await;
-        }
     }
 
     fn message_key(&self, name: &str) -> String {

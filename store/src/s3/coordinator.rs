@@ -2,7 +2,6 @@
 //! credentials.
 
 use std::net::SocketAddr;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -12,18 +11,15 @@ use api::protocol::tls::Certificates;
 use api::{Address, lock};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use object_store::client::{
-    HttpClient, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpService,
-};
+use object_store::client::HttpClient;
 use reqwest::dns::{Addrs, Name, Resolve, Resolving};
-use reqwest::header::{HOST, HeaderValue};
 use reqwest::{Client, ClientBuilder, StatusCode};
 use rustls::ClientConfig;
 use tokio::net::lookup_host;
 
 use crate::Credential;
 use crate::error::{StoreError, StoreLocation};
-use crate::transport::{CONNECT_TIMEOUT, HttpTransport, IDLE_TIMEOUT, unknown_http_error};
+use crate::transport::{CONNECT_TIMEOUT, HttpTransport, IDLE_TIMEOUT};
 
 /// The bucket through which coordinators expose parts of the store itself.
 pub const STORE_BUCKET: &str = "cohort-own-store";
@@ -36,21 +32,16 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 const PROBE_CACHE_TTL: Duration = Duration::from_secs(1);
 
 /// Returns a configuration that accesses the store and buckets through any of the `coordinators`,
-/// with the credential of an API key or a job. `url` is the URL of a coordinator's HTTP port, or
-/// empty. Earlier releases serve the store only on that port.
+/// with the credential of an API key or a job.
 pub fn coordinator_store_config(
     coordinators: &[Address],
-    url: &str,
     tls: &TlsSection,
     credential: &Credential,
 ) -> StoreSection {
     // Without an endpoint, the S3 client would default to AWS.
     let first_coordinator =
         coordinators.first().map_or(CERTIFICATE_NAME.to_owned(), Address::to_string);
-    let endpoint = match url {
-        "" => format!("{}://{first_coordinator}", scheme(tls.is_enabled())),
-        url => url.to_owned(),
-    };
+    let endpoint = format!("{}://{first_coordinator}", scheme(tls.is_enabled()));
 
     let s3 = S3Section {
         endpoint,
@@ -80,84 +71,25 @@ pub(super) fn build_client(
         tls.is_enabled().then(|| Certificates::load(tls).and_then(|it| it.client_config()));
     let tls_config = tls_config.transpose().map_err(|error| settings_error(error.to_string()))?;
 
-    let scheme_prefix = format!("{}://", scheme(tls_config.is_some()));
     let resolver = CoordinatorResolver {
         coordinators: coordinators.clone(),
-        legacy_address: server.strip_prefix(&scheme_prefix).map(str::to_owned),
         // Every cluster certificate includes this name. The URL has no port, so the resolver's port
         // is used.
-        url: format!("{scheme_prefix}{CERTIFICATE_NAME}"),
+        url: format!("{}://{CERTIFICATE_NAME}", scheme(tls_config.is_some())),
         tls_config,
         last_success: Arc::default(),
     };
 
-    let build = |builder: ClientBuilder| {
-        builder
-            .build()
-            .map(HttpTransport::from_client)
-            .map_err(|error| settings_error(error.to_string()))
-    };
-    let builder = resolver.client_builder();
     let url = resolver.url.clone();
-    let primary_client = build(builder.dns_resolver(Arc::new(resolver.clone())))?;
-    if resolver.legacy_address.is_some() {
-        return Ok((primary_client, url));
-    }
-
-    let plain_http_client = build(resolver.client_builder())?;
-    let legacy_url = server.to_owned();
-    Ok((
-        HttpClient::new(PlainHttpFallback {
-            primary_client,
-            plain_http_client,
-            legacy_url,
-            use_fallback: AtomicBool::new(false),
-        }),
-        url,
-    ))
-}
-
-/// Falls back to plain HTTP for a TLS cluster whose HTTP port is on loopback and therefore
-/// unencrypted. Coordinators from earlier releases serve the store only on that port.
-#[derive(Debug)]
-struct PlainHttpFallback {
-    primary_client: HttpClient,
-    plain_http_client: HttpClient,
-    /// The URL of the HTTP port.
-    legacy_url: String,
-    /// Whether the last request succeeded over plain HTTP.
-    use_fallback: AtomicBool,
-}
-
-#[async_trait::async_trait]
-impl HttpService for PlainHttpFallback {
-    async fn call(&self, mut request: HttpRequest) -> Result<HttpResponse, HttpError> {
-        let mut first_error = None;
-        if !self.use_fallback.load(Ordering::Relaxed) {
-            match self.primary_client.execute(request.clone()).await {
-                Err(error) if error.kind() == HttpErrorKind::Connect => first_error = Some(error),
-                response => return response,
-            }
-        }
-
-        // The request was signed for this host name.
-        request.headers_mut().insert(HOST, HeaderValue::from_static(CERTIFICATE_NAME));
-        let path = request.uri().path_and_query().map_or("", |it| it.as_str());
-        let url = format!("{}{path}", self.legacy_url);
-        *request.uri_mut() = url.parse().map_err(unknown_http_error)?;
-
-        let response = self.plain_http_client.execute(request).await;
-        self.use_fallback.store(response.is_ok(), Ordering::Relaxed);
-        response.map_err(|error| first_error.unwrap_or(error))
-    }
+    let client = resolver.client_builder().dns_resolver(Arc::new(resolver)).build();
+    let client = client.map_err(|error| settings_error(error.to_string()))?;
+    Ok((HttpTransport::from_client(client), url))
 }
 
 /// A DNS resolver that returns the address of a live coordinator.
 #[derive(Clone)]
 struct CoordinatorResolver {
     coordinators: Vec<Address>,
-    /// The HTTP address saved at login, used as a last resort.
-    legacy_address: Option<String>,
     url: String,
     tls_config: Option<ClientConfig>,
     last_success: Arc<Mutex<Option<ProbeSuccess>>>,
@@ -209,12 +141,6 @@ impl CoordinatorResolver {
                 *lock(&self.last_success) = Some((index, address, Instant::now()));
                 return Ok(vec![address]);
             }
-        }
-
-        if let Some(legacy_address) = self.legacy_address.clone()
-            && let Ok(addresses) = lookup_host(legacy_address).await
-        {
-            return Ok(addresses.collect());
         }
 
         let address_list =

@@ -83,7 +83,7 @@ impl Group {
             connect_timeout: CONNECT_TIMEOUT,
             transport: Transport::Auto,
             host: None,
-            protocol: Protocol::DeepPipeline,
+            protocol: Protocol::Hierarchical,
         };
         let connections = listener.connect(options, &addresses).map_err(Error::collective)?;
         link.state().recorder = Some(connections.flight_recorder().0.clone());

@@ -152,8 +152,8 @@ fn stage_memory(
 
     // Sums of earlier lanes wait for their siblings in the reduction tree. A lane's gradient is not
     // sharded until its last microbatch, unless the microbatches pass through each block together.
-    // A GPU sweeps only if that saves memory, but a job must also fit while it cannot, as in a
-    // rolling upgrade.
+    // A GPU sweeps only if that saves memory, but a job must also fit while it cannot, as with flat
+    // collectives.
     let passes = if is_cpu {
         workload.passes(mesh, device)
     } else {

@@ -133,7 +133,7 @@ impl StepComponents {
         let replica_time =
             2.0 * ring_time(shard_bytes, mesh.replicas(), mesh.tensor * shards, cluster);
         let (scatters, weight_sync) = match (workload.protocol, mesh.zero) {
-            (Protocol::Hierarchical | Protocol::DeepPipeline, _) => (
+            (Protocol::Hierarchical, _) => (
                 workload.round_count(mesh) as f64,
                 gather_time * workload.gather_count(mesh) as f64,
             ),

@@ -38,8 +38,8 @@ pub struct StateOffer {
     /// The member's host name.
     #[serde(default)]
     pub host: String,
-    /// Whether the member tells the others if it could read its part of a checkpoint. Ranks up to
-    /// release a4043d3 do not.
+    /// Always true. Without it, a rank of compatibility level 8 does not tell the others whether it
+    /// could read its part of a checkpoint.
     #[serde(default)]
     #[serde(rename = "reads_together")]
     pub reports_read_result: bool,

@@ -401,9 +401,9 @@ impl Trainer {
         let time_slots = votes.len()..votes.len() + self.membership.world_size as usize;
         votes.resize(time_slots.end, 0);
         votes[time_slots.start + self.membership.rank.0 as usize] = self.lane_compute_micros;
-        // Unless a rank has an earlier release, each also gets a slot for its wait for the network.
+        // With hierarchical collectives, each also gets a slot for its wait for the network.
         let network_start = votes.len();
-        if self.mesh.protocol == Protocol::DeepPipeline {
+        if self.mesh.protocol == Protocol::Hierarchical {
             votes.resize(network_start + time_slots.len(), 0);
             votes[network_start + self.membership.rank.0 as usize] = self.network_wait_micros;
         }

@@ -432,7 +432,7 @@ async fn upload_task(
     // Never merge a previous worker's output, which has no recorder. An older Cohort release may
     // have left more objects than the merge can list.
     if uploads.lines.needs_merge(is_final, MIN_CHUNKS_TO_MERGE, MIN_FINAL_MERGE_CHUNKS)
-        && uploads.recorder.as_ref().is_some_and(MetricsRecorder::can_merge)
+        && uploads.recorder.is_some()
     {
         let (store, end, spool_dir) =
             (store.clone(), lock(&uploads.lines.reader).next_sequence(), uploads.folder.clone());

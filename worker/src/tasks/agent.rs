@@ -137,7 +137,6 @@ impl TaskManager {
                 secrets,
                 may_decline,
             } => {
-                // The session fills in the secrets if the leader sent none.
                 let secrets = secrets.unwrap_or_default();
                 self.start(StartRequest {
                     task,

@@ -102,10 +102,6 @@ struct LedgerState {
     is_connected: bool,
     /// Whether the hello is still unanswered. The leader may already have registered this worker.
     awaits_welcome: bool,
-    /// Whether the latest leader's release is recent enough to read merged logs.
-    leader_reads_merged_logs: bool,
-    /// The latest leader's compatibility level.
-    leader_level: u32,
 }
 
 /// Whether the leader knows that this worker is leaving or staying.
@@ -265,20 +261,6 @@ impl LedgerState {
 impl Ledger {
     pub(crate) fn new() -> Self {
         Self { inner: Mutex::default(), changes: watch::Sender::new(0) }
-    }
-
-    /// Returns whether the latest leader is recent enough to read merged logs and request the
-    /// points of idle replicas.
-    pub(crate) fn leader_reads_merged_logs(&self) -> bool {
-        lock(&self.inner).leader_reads_merged_logs
-    }
-
-    pub(crate) fn set_leader_level(&self, level: u32) {
-        lock(&self.inner).leader_level = level;
-    }
-
-    pub(crate) fn set_leader_reads_merged_logs(&self, reads_merged_logs: bool) {
-        lock(&self.inner).leader_reads_merged_logs = reads_merged_logs;
     }
 
     fn lock(&self) -> MutexGuard<'_, LedgerState> {
@@ -564,7 +546,6 @@ impl Ledger {
             return Some(WorkerFrame { sequence: inner.sequence, json });
         }
 
-        let leader_level = inner.leader_level;
         let LedgerState { facts, samples, facts_sent, samples_sent, sequence, .. } = &mut *inner;
         let fact = facts.get_mut(*facts_sent);
         let sample = samples.get_mut(*samples_sent);
@@ -576,13 +557,8 @@ impl Ledger {
         let (message, sent_sequence) = match (fact, sample) {
             (Some(fact), _) if fact_first => {
                 *facts_sent += 1;
-                let message = match fact.event.clone() {
-                    // An earlier leader cannot read the report, and acknowledges this in its place.
-                    TaskEvent::Report { report, .. } if report.level() > leader_level => {
-                        WorkerMessage::Heartbeat
-                    }
-                    event => WorkerMessage::Task { task: fact.task.clone(), event },
-                };
+                let message =
+                    WorkerMessage::Task { task: fact.task.clone(), event: fact.event.clone() };
                 (message, &mut fact.sent_sequence)
             }
             (_, Some(queued)) => {

@@ -114,8 +114,6 @@ pub(crate) struct RankOffer {
     pub(crate) restore: Option<CheckpointInfo>,
     /// Whether the process joins others that are already running.
     pub(crate) is_joining: bool,
-    /// False if the leader is too old to let user programs become ranks.
-    pub(crate) is_supported_by_leader: bool,
     /// Why the program cannot become a rank, if it cannot.
     pub(crate) rejection_reason: Option<&'static str>,
 }

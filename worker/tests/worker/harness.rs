@@ -12,12 +12,13 @@ use api::pb::worker_session_server::{WorkerSession, WorkerSessionServer};
 use api::pb::{CoordinatorFrame, WorkerFrame};
 use api::protocol::connect::{LEADER_KEY, TOKEN_KEY};
 use api::protocol::session::{
-    Assignment, CoordinatorMessage, ExitCause, LogLine, RankOrder, RankReport, TaskEvent,
-    TrainAssignment, WorkerHello, WorkerMessage,
+    Assignment, CURRENT_LEVEL, Collectives, CoordinatorMessage, ExitCause, LogLine, RankOrder,
+    RankReport, TaskEvent, TrainAssignment, WorkerHello, WorkerMessage,
 };
 use api::resources::GrantedResources;
 use api::units::TimeSpan;
 use api::{Generation, NodeId, Rank, Secret, TaskId};
+use store::{SigningKeys, build_task_secrets};
 use tempfile::TempDir;
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
@@ -85,7 +86,13 @@ impl WorkerSession for MockSessionService {
             assert_eq!(hello.token.reveal(), TOKEN);
             // Fails if the test is over.
             let _ = sessions
-                .send(MockSession { hello: *hello, frames, orders, last_sequence: 1 })
+                .send(MockSession {
+                    hello: *hello,
+                    frames,
+                    orders,
+                    last_sequence: 1,
+                    level: CURRENT_LEVEL,
+                })
                 .await;
         });
         Ok(Response::new(ReceiverStream::new(outbound)))
@@ -148,6 +155,8 @@ pub struct MockSession {
     orders: mpsc::Sender<Result<CoordinatorFrame, Status>>,
     /// The sequence number of the last message received.
     pub last_sequence: u64,
+    /// The compatibility level that the coordinator reports.
+    pub level: u32,
 }
 
 impl MockSession {
@@ -157,7 +166,7 @@ impl MockSession {
 
     pub async fn send_order(&self, message: CoordinatorMessage) {
         let json = serde_json::to_vec(&message).expect("serialises");
-        let frame = CoordinatorFrame { acknowledged: 0, json, ..CoordinatorFrame::default() };
+        let frame = CoordinatorFrame { json, level: self.level, ..CoordinatorFrame::default() };
         self.orders.send(Ok(frame)).await.expect("the session is open");
     }
 
@@ -184,13 +193,15 @@ impl MockSession {
         assignment: Box<Assignment>,
         resources: GrantedResources,
     ) {
+        let keys = SigningKeys::from_token(Secret::new(TOKEN));
+        let secrets = build_task_secrets(&keys, task, &assignment, 0, None, "");
         let task = task.clone();
         self.send_order(CoordinatorMessage::Start {
             task,
             assignment,
             resources,
             tenant: None,
-            secrets: None,
+            secrets: Some(Box::new(secrets)),
             may_decline: false,
         })
         .await;
@@ -210,7 +221,11 @@ impl MockSession {
     pub async fn unblock_rank(&self, task: &TaskId) {
         self.deliver(
             task,
-            RankOrder::Peers { generation: task.generation, addresses: Vec::new(), level: 0 },
+            RankOrder::Peers {
+                generation: task.generation,
+                addresses: Vec::new(),
+                collectives: Collectives::Hierarchical,
+            },
         )
         .await;
     }

@@ -1,6 +1,6 @@
 //! Tests how the worker finds the leader, reconnects, and handles rejection.
 
-use api::protocol::session::{ExitCause, WorkerMessage};
+use api::protocol::session::{ExitCause, OLDEST_LEVEL, WorkerMessage};
 use api::units::TimeSpan;
 use worker::WorkerError;
 
@@ -102,6 +102,35 @@ async fn wrong_token_stops_the_worker_with_a_clear_message() {
         message.contains("the cluster token is not ours") && message.contains("cluster.token_file")
     );
     assert!(!message.contains("another-token") && !message.contains(TOKEN), "{message}");
+}
+
+#[tokio::test]
+async fn leader_below_the_oldest_level_stops_the_worker_with_a_clear_message() {
+    let host = TestHost::new("");
+    let mut coordinator = MockCoordinator::leader().await;
+    let worker = TestWorker::start(host.options(&[coordinator.address]));
+
+    let mut session = coordinator.accept_session().await;
+    session.level = OLDEST_LEVEL - 1;
+    session.welcome(TimeSpan::seconds(3600)).await;
+
+    assert_eq!(
+        worker.join().await.expect_err("too old").to_string(),
+        "the leader's release is too old (compatibility level 7, expected at least 8): stop all \
+         coordinators, and start them with this `cluster` program"
+    );
+}
+
+#[tokio::test]
+async fn leader_of_the_oldest_level_is_accepted() {
+    let host = TestHost::new("listen 7000\nwhile read -r order; do :; done\n");
+    let mut coordinator = MockCoordinator::leader().await;
+    let _worker = TestWorker::start(host.options(&[coordinator.address]));
+
+    let mut session = coordinator.accept_session().await;
+    session.level = OLDEST_LEVEL;
+    session.welcome(TimeSpan::seconds(3600)).await;
+    session.run_until_listening(&task(1, 0)).await;
 }
 
 #[tokio::test]

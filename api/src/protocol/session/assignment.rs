@@ -143,11 +143,11 @@ pub struct TrainAssignment {
     /// ready, and waits for a [`Regroup`]. `rank` and `world_size` have no meaning for a spare.
     #[serde(default)]
     pub spare: bool,
-    /// The conditions that the worker watches for in the metric points. Not part of `spec`, where
-    /// earlier releases would reject them.
+    /// The conditions that the worker watches for in the metric points. Not part of `spec`, because
+    /// workers of level 8 read them here.
     #[serde(default, skip_serializing_if = "MetricWatch::is_empty")]
     pub watch: MetricWatch,
-    /// The store key of the project's prepared data, such as tokens. Earlier leaders send none.
+    /// The store key of the project's prepared data, such as tokens.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub prepared_folder: Option<String>,
     /// The channels that the job's earlier ranks have streamed.

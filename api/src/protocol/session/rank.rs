@@ -15,6 +15,7 @@ use std::net::SocketAddr;
 use serde::{Deserialize, Serialize};
 
 use super::assignment::{Assignment, Regroup};
+use super::level::Collectives;
 use crate::config::{ServeSection, StoreSection};
 use crate::data_report::ChannelReport;
 use crate::diagnosis::flight::FlightLog;
@@ -27,7 +28,6 @@ use crate::protocol::events::{CheckpointInfo, Evaluation, ModelArtifact, StepMet
 use crate::protocol::tenant::AccessScope;
 use crate::provenance::Provenance;
 use crate::rules::{Milestone, RuleVerdict};
-use crate::spec::command::CommandSpec;
 use crate::spec::transform::TransformProgress;
 use crate::tracking::Dataset;
 
@@ -65,10 +65,9 @@ pub enum RankOrder {
         generation: Generation,
         /// The address of each rank, in the order of the ranks.
         addresses: Vec<SocketAddr>,
-        /// The lowest compatibility level among the ranks' workers. It tells the ranks which
-        /// protocol all of them understand during a rolling upgrade.
-        #[serde(default)]
-        level: u32,
+        /// The collective operations that all ranks must use.
+        #[serde(rename = "level")]
+        collectives: Collectives,
     },
     /// Leave the group, keep the process, the model and the state, and join the next generation.
     Regroup(Box<Regroup>),
@@ -100,7 +99,7 @@ pub enum RankOrder {
     /// Respond at once with a [`RankReport::Stacks`], whatever the training loop is doing.
     Stacks,
     /// Respond at once with a [`RankReport::Profile`]. Only for the ranks of a job, on workers with
-    /// [`CommandSpec::PROFILE_LEVEL`].
+    /// [`CURRENT_LEVEL`](super::CURRENT_LEVEL).
     Profile {
         /// The request number, echoed in the response.
         request: u64,
@@ -299,19 +298,8 @@ impl RankReport {
     /// not suspend time limits, because it keeps no results from being saved.
     pub const BUSY_WITH_INPUT: &str = "the store to send data";
     /// Starts the lines of a task's output that are warnings. The worker sends such a line whole, as
-    /// a [`Self::Warning`], which leaders of all releases can read.
+    /// a [`Self::Warning`].
     pub const PRINTED_WARNING_PREFIX: &str = "warning: ";
-
-    /// Returns the compatibility level that a leader needs to read this report. A leader with a
-    /// lower level would close the session.
-    pub fn level(&self) -> u32 {
-        match self {
-            Self::FittingSizes { .. } | Self::HardwareError { .. } => {
-                CommandSpec::SHARDED_RECOVERY_LEVEL
-            }
-            _ => 0,
-        }
-    }
 
     /// Creates the report that a task repeats every second while it waits for the store. The task
     /// does not time out while these reports arrive.

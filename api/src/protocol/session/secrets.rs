@@ -30,7 +30,7 @@ pub struct TaskSecrets {
     /// The task's credentials for the MLflow API.
     pub tracking: Secret,
     /// Authenticates the workers that exchange a command's in-memory checkpoints. It is the same in
-    /// all generations, and programs never see it. Empty if the leader runs an earlier release.
+    /// all generations, and programs never see it.
     #[serde(default = "empty_secret")]
     pub snapshots: Secret,
 }

@@ -12,7 +12,7 @@ pub const MAX_MODEL_LEN_VARIABLE: &str = "COHORT_MAX_MODEL_LEN";
 pub const WEIGHTS_VARIABLE: &str = "COHORT_WEIGHTS";
 /// Marks a program whose model is stored in Cohort's format, and must be converted first.
 pub const CONVERT_VARIABLE: &str = "COHORT_CONVERT_MODEL";
-/// The variables that workers before `CommandSpec::LARGE_MODEL_LEVEL` would ignore.
+/// The variables that choose and size the engine.
 pub const ENGINE_VARIABLES: [&str; 4] =
     [ENGINE_VARIABLE, TENSOR_PARALLEL_VARIABLE, MAX_MODEL_LEN_VARIABLE, CONVERT_VARIABLE];
 /// DJL's and TGI's names for the number of GPUs. They never select the engine.

@@ -106,7 +106,6 @@ fn rejection_names_the_mismatched_field() {
     // (expected reason, change to the connector's options, rank that the hello addresses)
     let cases: [(&str, OptionsChange, u32); 8] = [
         ("a different protocol", |options| options.protocol = Protocol::Flat, 1),
-        ("a different protocol", |options| options.protocol = Protocol::Hierarchical, 1),
         ("generation g2, expected g3", |options| options.generation = Generation(2), 1),
         ("a world of 5 ranks, expected 4", |options| options.world_size = 5, 1),
         ("a different job or group", |options| options.group = "pipeline".to_owned(), 1),

@@ -11,7 +11,6 @@
 //! on the reserved start time must therefore be preemptible, and is preempted as soon as that would
 //! let the head start.
 
-use std::borrow::Cow;
 use std::cell::OnceCell;
 
 use api::ids::Name;
@@ -28,7 +27,7 @@ const TIME_LIMIT_MARGIN_MS: u64 = 120_000;
 /// A workload that is first in the queue for its hosts but does not fit yet.
 pub(super) struct QueueHead<'a> {
     pub(super) workload: &'a Workload,
-    request: Cow<'a, ResourceRequest>,
+    request: &'a ResourceRequest,
     /// The latest time at which the workload can start, and the resources left over once it does.
     /// `None` if too few running workloads have a time limit.
     reservation: OnceCell<Option<(Millis, FreeResourcesByWorker)>>,
@@ -56,8 +55,8 @@ impl Workload {
 }
 
 impl<'a> QueueHead<'a> {
-    pub(super) fn new(leader: &Leader, workload: &'a Workload) -> Self {
-        Self { workload, request: leader.placement_request(workload), reservation: OnceCell::new() }
+    pub(super) fn new(workload: &'a Workload) -> Self {
+        Self { workload, request: workload.resource_request(), reservation: OnceCell::new() }
     }
 
     /// Returns whether this head and `request` could both run on the same host, in the same kind of
@@ -68,10 +67,10 @@ impl<'a> QueueHead<'a> {
         request: &ResourceRequest,
     ) -> bool {
         let shared_workers =
-            free_by_worker.values().filter(|it| it.use_same_slot_kind(&self.request, request));
+            free_by_worker.values().filter(|it| it.use_same_slot_kind(self.request, request));
         shared_workers
             .map(FreeResources::without_tasks)
-            .any(|it| it.task_capacity(&self.request) > 0 && it.task_capacity(request) > 0)
+            .any(|it| it.task_capacity(self.request) > 0 && it.task_capacity(request) > 0)
     }
 
     /// Returns how many tasks of another workload may start on a worker without delaying this head.
@@ -85,10 +84,10 @@ impl<'a> QueueHead<'a> {
     ) -> u32 {
         let max_head_tasks = resources
             .without_tasks()
-            .task_capacity(&self.request)
+            .task_capacity(self.request)
             .min(self.workload.task_count_range().1);
         let tasks_fitting_beside_head =
-            resources.after_reserving(&self.request, max_head_tasks).task_capacity(request);
+            resources.after_reserving(self.request, max_head_tasks).task_capacity(request);
 
         let Occupancy::PreemptibleUntil(deadline) = occupancy else {
             return tasks_fitting_beside_head;
@@ -115,7 +114,7 @@ impl<'a> QueueHead<'a> {
         let mut free_by_worker = leader.projected_free_resources();
         let min_tasks = self.workload.task_count_range().0;
         let count_fitting =
-            |_: &Name, resources: &FreeResources| resources.task_capacity(&self.request);
+            |_: &Name, resources: &FreeResources| resources.task_capacity(self.request);
         let mut available_tasks =
             free_resources::total_task_capacity(&free_by_worker, &count_fitting);
         let mut start_time = leader.now;
@@ -133,10 +132,10 @@ impl<'a> QueueHead<'a> {
         }
 
         let mut gang = place_gang(
-            &free_resources::task_capacity_by_worker(&free_by_worker, &self.request),
+            &free_resources::task_capacity_by_worker(&free_by_worker, self.request),
             min_tasks,
         )?;
-        free_resources::assign_gpus(&mut free_by_worker, &mut gang, &self.request);
+        free_resources::assign_gpus(&mut free_by_worker, &mut gang, self.request);
         Some((start_time, free_by_worker))
     }
 }

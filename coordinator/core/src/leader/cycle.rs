@@ -131,7 +131,7 @@ impl<'a> SchedulingCycle<'a> {
 
     /// Returns the workload that `workload` is waiting behind.
     pub(super) fn blocking_workload(&self, workload: &Workload) -> Option<&'a Workload> {
-        let request = &*self.leader.placement_request(workload);
+        let request = workload.resource_request();
         let competing_head =
             self.heads.iter().find(|head| head.competes_with(&self.free_now, request));
         competing_head
@@ -219,7 +219,7 @@ impl<'a> SchedulingCycle<'a> {
     fn try_to_start(&mut self, entry: &QueuedWorkload<'a>, now: Millis) -> SchedulingAction {
         let leader = self.leader;
         let workload = entry.workload;
-        let request = &*leader.placement_request(workload);
+        let request = workload.resource_request();
         let min_tasks = workload.task_count_range().0;
         let available_tasks = self.fit_cache.count_fitting_tasks(request, self.free_now.values());
         let is_first_for_hosts =
@@ -290,11 +290,10 @@ impl<'a> SchedulingCycle<'a> {
                 ""
             };
             let failed_setup = workload.describe_failed_setup();
-            let release_note = leader.describe_release_restriction(workload);
             let capability_note = leader.describe_missing_capability(workload);
             format!(
                 "{}, {available_tasks} of {total} free on {worker_count}{reserved_note}\
-                 {release_note}{capability_note}{failed_setup}",
+                 {capability_note}{failed_setup}",
                 leader.describe_requirements(workload)
             )
         };
@@ -363,13 +362,12 @@ impl<'a> SchedulingCycle<'a> {
             && request.excluded_workers.is_empty()
             && !leader.has_dedicated_workers()
             && leader.workers.values().filter(|it| !it.is_lost).all(|it| {
-                request.allows_worker_level(it.feature_level)
-                    && leader.has_capabilities(it, request)
+                it.feature_level >= request.min_worker_level && leader.has_capabilities(it, request)
             });
         let wait_reason = (is_head || quota_limit < min_tasks)
             .then(|| WaitReason { blocks_queue, ..build_wait_reason() });
         self.failed_search_count += usize::from(should_search);
-        self.heads.extend(is_head.then(|| QueueHead::new(leader, workload)));
+        self.heads.extend(is_head.then(|| QueueHead::new(workload)));
         wait_reason.map_or(SchedulingAction::WaitBehindOthers, SchedulingAction::Wait)
     }
 
@@ -548,7 +546,7 @@ impl SchedulingCycle<'_> {
             return host_check_wait.filter(|wait_reason| wait_reason.cause == WaitCause::Soon);
         }
 
-        let request = &*leader.placement_request(workload);
+        let request = workload.resource_request();
         let min_tasks = workload.task_count_range().0;
         let lacks_capability = !leader.describe_missing_capability(workload).is_empty();
         let reason = match leader.task_capacity_if_empty(request) {
@@ -575,10 +573,9 @@ impl SchedulingCycle<'_> {
 
         let requirements = leader.describe_requirements(workload);
         let restriction_note = leader.describe_worker_restriction(workload);
-        let release_note = leader.describe_release_restriction(workload);
         let failed_setup = workload.describe_failed_setup();
         let message = format!(
-            "{requirements}, {reason}{restriction_note}{release_note}{failed_setup}; other \
+            "{requirements}, {reason}{restriction_note}{failed_setup}; other \
              workloads may run first"
         );
         // Right after an election, workers may still be reconnecting, so the cluster looks smaller

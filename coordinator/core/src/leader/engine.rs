@@ -54,7 +54,6 @@ impl Leader {
         mut record: records::Workload<WorkloadSpec>,
     ) -> Workload {
         let is_replicas = matches!(record.spec, WorkloadSpec::Replicas(_));
-        record.status.resume_level = self.resume_level(&record);
         let status = &mut record.status;
         status.wait.take_if(|wait| wait.reason != status.reason);
         status.finalize_rule_verdicts(record.spec.rules(), self.now.0);

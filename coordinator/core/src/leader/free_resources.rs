@@ -94,7 +94,7 @@ impl FreeResources {
             restriction_and_project.is_some_and(|(it, project)| !it.serves_project(project));
         if capacity == 0
             || is_project_excluded
-            || !request.allows_worker_level(self.feature_level)
+            || self.feature_level < request.min_worker_level
             || request.capabilities.intersects(self.missing_capabilities)
             || !request.hosts.allows(&self.host)
         {
@@ -568,7 +568,7 @@ mod tests {
             2
         );
 
-        // Workers of earlier versions do not report their resources.
+        // If the resources of a host are unknown, only its slots count.
         assert_eq!(FreeResources::from_host(16, &Arc::default()).task_capacity(&request), 16);
     }
 

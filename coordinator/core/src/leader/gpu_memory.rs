@@ -3,9 +3,9 @@
 //! Hierarchical collectives send fewer bytes, but need larger buffers. A job that nearly fills its
 //! GPUs may fit only without them. Both kinds give the same bits.
 
+use api::job::{GradientPrecision, JobSpec, Precision};
 use api::protocol::session::ExitCause;
 use api::records::{GenerationFailure, Phase};
-use api::spec::command::CommandSpec;
 
 use super::Leader;
 use super::engine::finish_generation;
@@ -13,7 +13,7 @@ use super::gang::TaskOutcome;
 use super::index::Job;
 use crate::draft::DecisionBuilder;
 
-/// How ranks of all releases describe a failed allocation. A new leader may have only this text,
+/// How ranks describe a failed allocation. A new leader may have only this text,
 /// from the rank's exit, because workers do not resend a report that was acknowledged.
 const OUT_OF_MEMORY_TEXT: &str = "the GPU is out of memory";
 /// How ranks describe `ncclUnhandledCudaError`. NCCL has no code for a failed allocation, and its
@@ -70,8 +70,15 @@ fn has_nccl_cuda_error(outcome: &TaskOutcome) -> bool {
     outcome.report.as_ref().is_some_and(|report| report.message.contains(NCCL_CUDA_ERROR_TEXT))
 }
 
+fn supports_flat_collectives(spec: &JobSpec) -> bool {
+    spec.resources.precision != Precision::Fp8
+        && spec.parallel.gradient_precision != GradientPrecision::Bf16
+        && spec.parallel.shard_group.is_none()
+        && !spec.output.requests_shards()
+}
+
 fn can_switch_collectives(job: Job<'_>) -> bool {
-    let has_collectives = !job.is_user_program() && job.status.gang.len() > 1;
-    let supports_flat = job.min_worker_level() < CommandSpec::LARGE_MODEL_LEVEL;
+    let has_collectives = job.status.gang.len() > 1;
+    let supports_flat = job.spec.is_some_and(supports_flat_collectives);
     has_collectives && supports_flat && !job.status.flat_collectives && !job.status.stop_requested
 }

@@ -6,9 +6,9 @@ mod command;
 use std::collections::BTreeSet;
 
 use api::ids::Name;
-use api::job::{DeviceKind, GradientPrecision, Precision};
+use api::job::{DeviceKind, Precision};
 use api::protocol::events::ModelArtifact;
-use api::protocol::session::{Assignment, ExitCause, ServeAssignment};
+use api::protocol::session::{Assignment, CURRENT_LEVEL, ExitCause, OLDEST_LEVEL, ServeAssignment};
 use api::records::{GenerationFailure, JobStatus, Phase, Placement, ProcessMode, ReplicasSpec};
 use api::resources::{InstanceSize, TaskResources};
 use api::spec::WorkloadSpec;
@@ -122,40 +122,17 @@ impl Workload {
             prefers_endpoint_slot,
             project,
             min_worker_level: self.min_worker_level(),
-            max_worker_level: None,
             capabilities: self.required_capabilities().collect(),
             excluded_workers,
         }
     }
 
-    /// Returns the lowest compatibility level that a worker needs to read this workload's
-    /// assignments and checkpoints.
+    /// Returns the lowest compatibility level of a worker that can run this workload.
     pub(super) fn min_worker_level(&self) -> u32 {
         match &self.spec {
-            WorkloadSpec::Command(spec) => spec.level().max(self.status.resume_level),
-            WorkloadSpec::Replicas(spec) if spec.serving.explainer.is_some() => {
-                CommandSpec::EXPLAINER_LEVEL
-            }
-            WorkloadSpec::Replicas(_) => self.status.model.as_ref().map_or(0, ModelArtifact::level),
-            WorkloadSpec::Job(spec) if spec.resources.precision == Precision::Fp8 => {
-                CommandSpec::FP8_LEVEL
-            }
-            WorkloadSpec::Job(spec)
-                if spec.parallel.gradient_precision == GradientPrecision::Bf16 =>
-            {
-                CommandSpec::BF16_GRADIENTS_LEVEL
-            }
-            WorkloadSpec::Job(spec)
-                if spec.output.requests_shards() || spec.parallel.shard_group.is_some() =>
-            {
-                CommandSpec::LARGE_MODEL_LEVEL
-            }
-            WorkloadSpec::Job(spec) => {
-                // The ranks may also have chosen to stream a channel.
-                let is_streamed = spec.streamed_channels().next().is_some()
-                    || self.status.data.iter().any(|report| report.streamed);
-                if is_streamed { CommandSpec::STREAMING_LEVEL } else { 0 }
-            }
+            WorkloadSpec::Command(spec) => spec.min_worker_level(),
+            WorkloadSpec::Job(spec) if spec.resources.precision == Precision::Fp8 => CURRENT_LEVEL,
+            WorkloadSpec::Job(_) | WorkloadSpec::Replicas(_) => OLDEST_LEVEL,
         }
     }
 
@@ -375,8 +352,7 @@ impl Leader {
                     transform_shard: None,
                     queue_key: None,
                     ignored_settings: workload.ignored_settings.clone(),
-                    // Workers from earlier releases would reject these fields, which only the
-                    // leader needs.
+                    // Only the leader needs these fields.
                     serving: ServingOptions {
                         hosts: Default::default(),
                         network_isolation: false,

@@ -112,7 +112,7 @@ pub(super) struct ClusterCapacity {
 impl ClusterCapacity {
     /// Returns whether the workload could run once the other workloads have finished.
     pub(super) fn could_run(&mut self, leader: &Leader, workload: &Workload) -> bool {
-        let request = &*leader.placement_request(workload);
+        let request = workload.resource_request();
         let min_tasks = workload.task_count_range().0;
         // Fast path: most workloads fit on the first worker.
         let first_worker =

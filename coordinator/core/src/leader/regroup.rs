@@ -166,13 +166,7 @@ impl Leader {
 
     /// Returns how many more ranks fit on each worker.
     pub(super) fn free_slots_per_worker(&self, job: &Workload) -> BTreeMap<Name, u32> {
-        let mut free_slots =
-            free_resources::task_capacity_by_worker(&self.free_resources(), job.resource_request());
-        if !job.is_built_in_job() {
-            free_slots
-                .retain(|name, _| self.workers.get(name).is_some_and(|it| it.has_rank_sockets));
-        }
-        free_slots
+        free_resources::task_capacity_by_worker(&self.free_resources(), job.resource_request())
     }
 
     /// Returns the live spares on healthy workers that are not leaving, with the ready spares

@@ -20,17 +20,8 @@ pub(super) struct ResourceRequest {
     pub(super) project: Option<String>,
     /// The lowest compatibility level that a worker needs to read the task's spec.
     pub(super) min_worker_level: u32,
-    /// The highest level that a worker may have, if the task must run on an earlier release.
-    pub(super) max_worker_level: Option<u32>,
     /// The capabilities that the task's programs require.
     pub(super) capabilities: CapabilitySet,
     /// Workers on which the workload's setup has failed.
     pub(super) excluded_workers: BTreeSet<Name>,
-}
-
-impl ResourceRequest {
-    /// Returns whether the task may run on a worker with this compatibility level.
-    pub(super) fn allows_worker_level(&self, level: u32) -> bool {
-        (self.min_worker_level..=self.max_worker_level.unwrap_or(u32::MAX)).contains(&level)
-    }
 }

@@ -178,7 +178,7 @@ impl Leader {
                     ScheduleAction::GiveUp(
                         free_resources::task_capacity_by_worker(
                             &cycle.free_now,
-                            &self.placement_request(workload),
+                            workload.resource_request(),
                         ),
                         blocking_reason,
                     )

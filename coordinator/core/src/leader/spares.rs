@@ -12,7 +12,6 @@ use api::fingerprint::{FingerprintChange, compare};
 use api::ids::{Name, Rank, TaskId};
 use api::protocol::session::{Assignment, ExitCause};
 use api::records::Placement;
-use api::spec::command::CommandSpec;
 
 use super::Leader;
 use super::free_resources::{self, lowest_unused};
@@ -104,12 +103,8 @@ impl Leader {
         }
 
         if !job.is_process_group() {
-            // The command's own workers are warm already, and a worker of an earlier release would
-            // run the program instead of standing by.
-            free_slots.retain(|name, _| {
-                let level = self.workers.get(name).map_or(0, |worker| worker.feature_level);
-                level >= CommandSpec::SHARDED_RECOVERY_LEVEL && !used_workers.contains(name)
-            });
+            // The command's own workers are warm already.
+            free_slots.retain(|name, _| !used_workers.contains(name));
         }
 
         let candidates = free_slots.iter_mut().filter(|(_, slots)| **slots > 0);
@@ -314,7 +309,7 @@ impl Leader {
             .filter(|(project, _)| !self.scheduler.is_project_blocked(project));
         unblocked_queues.flat_map(|(_, queue)| queue).any(|workload| {
             workload.task_count_range().0
-                <= self.task_capacity_excluding_endpoints(&self.placement_request(workload))
+                <= self.task_capacity_excluding_endpoints(workload.resource_request())
         })
     }
 }

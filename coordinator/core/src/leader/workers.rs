@@ -138,11 +138,9 @@ impl TaskState {
 pub(super) struct Worker {
     pub(super) host: String,
     pub(super) slots: u32,
-    /// Whether the worker's release can run heavy tasks offloaded by the leader.
+    /// Whether the worker can run heavy tasks offloaded by the leader.
     pub(super) supports_offloading: bool,
-    /// Whether the worker's release lets user programs act as ranks.
-    pub(super) has_rank_sockets: bool,
-    /// The highest command format level that the worker's release can read.
+    /// The compatibility level of the worker's release.
     pub(super) feature_level: u32,
     pub(super) isolation: IsolationSupport,
     /// The capabilities that failed the worker's startup check.

@@ -11,7 +11,7 @@
 //! leader's background tasks. `command` submits a workload that runs a user's program.
 //!
 //! ```text
-//! submit NAME [ranks=2] [min=1 max=4] [wait=5s] [spares=1] [replace] [keep=1] [keep_every=200] [keep_best=1] [max_failures=0] [max_time=60s] [max_wait=60s] [relaxed] [cuda] [request=ID]
+//! submit NAME [ranks=2] [min=1 max=4] [wait=5s] [spares=1] [replace] [keep=1] [keep_every=200] [keep_best=1] [max_failures=0] [max_time=60s] [max_wait=60s] [relaxed] [cuda] [fp8] [request=ID]
 //! command NAME [ranks=2] [min=1 max=4] [retries=2] [type=CPUS/GPUS] [LIMIT=60s, such as since-start] [spares=1] [hang_min=30s] [keep=1] [publishes] [app] [program=TEXT] [module=algorithms.xgboost]     started TASK
 //! options of submit and command: [priority=5] [fixed] (not preemptible) [zone=a] [kind=A100]
 //! option of command: [gpus=1]; options of hello: [zone=a] [kinds=A100,L4]
@@ -39,7 +39,6 @@
 //! step TASK 7 [compute=1.5]    measured TASK [requests=100]
 //! judged TASK [RULE=STATE …] [mark=3 [value=7]] [TEXT …]     [rule=stall:stop] with submit and command
 //! answered TASK RECORDS [sent=0] [last] (progress of a batch transform with 100 records)
-//! streams TASK     reports that the channel `train` is streamed
 //! busy TASK    evaluated TASK STEP    broken TASK [STEP] [blames=r1] [nccl=ERROR_CODE]    paused TASK STEP    ready TASK [fingerprint=F] (a spare)
 //! [of=g1] sets any report's generation (default: the newest that its process belongs to)
 //! checkpoint TASK 100 [generation=1] [digest=D] [loss=0.5] finished TASK 200 [type=CPUS/GPUS]    stopped TASK 150 [time]

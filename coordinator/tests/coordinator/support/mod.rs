@@ -189,10 +189,10 @@ impl CoordinatorGroup {
 pub fn hello(worker: &str, slots: u32, tasks: Vec<TaskView>) -> WorkerHello {
     WorkerHello {
         supports_offloads: false,
-        buffers_metric_points: false,
+        buffers_metric_points: true,
         accepts_task_secrets: true,
         has_rank_sockets: true,
-        level: api::spec::command::CommandSpec::LEVEL,
+        level: api::protocol::session::CURRENT_LEVEL,
         snapshot_address: None,
         isolation: api::protocol::tenant::IsolationSupport {
             can_confine: true,

@@ -113,8 +113,8 @@ pub async fn backup(global: &GlobalArgs, args: &BackupArgs) -> Result<()> {
 /// Blocks project members from reading `location`, before anything is written there. Returns
 /// whether that succeeded.
 ///
-/// A leader running an older release cannot do this. The backup then continues with a warning, but
-/// only if no project can read the location anyway.
+/// If that fails, the backup continues with a warning, but only if no project can read the
+/// location anyway.
 async fn restrict_access(client: &ClusterClient, location: &str) -> Result<bool> {
     let uri = team::location_uri(location)?;
     let Err(error) = team::close_location(client, &uri).await else { return Ok(true) };

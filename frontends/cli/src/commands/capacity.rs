@@ -285,7 +285,7 @@ async fn reconcile_pool(
     let workers = client.workers().await.inspect_err(|_| scaler.record_leader_failure())?;
     let queued_work = client.queue().await?.waiting;
 
-    // A leader of an earlier release rejects this, but never refuses work for want of a worker.
+    // If the announcement fails, the next round repeats it.
     let valid_for = TimeSpan::millis(args.every.as_millis().saturating_add(ANNOUNCEMENT_MARGIN_MS));
     let announcement = api::protocol::command::Command::AnnouncePool { valid_for };
     if let Ok(report) = client.execute(&announcement).await {
@@ -293,8 +293,7 @@ async fn reconcile_pool(
     }
 
     // Revoke the credentials of machines that have disappeared, since a cloud can reclaim a machine
-    // at any time. Listing errors are ignored, because a leader running an older release has no
-    // worker identities.
+    // at any time. If the listing fails, the next round repeats it.
     for identity in client.all_records::<WorkerIdentity>().await.unwrap_or_default() {
         let machine_exists = machines.contains(&identity.name)
             || workers.iter().any(|it| it.name == identity.name && it.is_connected);

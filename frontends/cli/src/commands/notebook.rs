@@ -160,18 +160,8 @@ pub async fn notebook(global: &GlobalArgs, args: &NotebookArgs) -> Result<()> {
         );
     }
 
-    let mut record = match client
-        .apply::<Kind>(name.clone(), &spec, BTreeMap::new(), precondition)
-        .await
-    {
-        // Coordinators of an earlier release reject the `files` field, so retry without it.
-        Err(ClientError::Invalid(reason)) if args.files.is_none() && reason.contains("`files`") => {
-            spec.files = None;
-            notice = format!("created notebook `{name}` without files");
-            client.apply::<Kind>(name.clone(), &spec, BTreeMap::new(), Precondition::Absent).await?
-        }
-        result => result?,
-    };
+    let mut record =
+        client.apply::<Kind>(name.clone(), &spec, BTreeMap::new(), precondition).await?;
 
     // Report a copy that the user did not request, even with --json.
     let is_implicit_copy = is_new && args.files.is_none() && spec.files.is_some();

@@ -135,10 +135,7 @@ async fn set_roles_enabled(
 
 async fn read_access_policy(client: &ClusterClient) -> Result<ClosedLocationsSpec> {
     match client.record::<ClosedLocations>(ClosedLocations::ID).await {
-        // A leader on an earlier release does not know this record kind.
-        Err(ClientError::NotFound(_) | ClientError::Invalid(_)) => {
-            Ok(ClosedLocationsSpec::default())
-        }
+        Err(ClientError::NotFound(_)) => Ok(ClosedLocationsSpec::default()),
         result => Ok(result?.spec),
     }
 }
@@ -149,7 +146,7 @@ async fn update_access_policy(
     client: &ClusterClient,
     mut change: impl FnMut(&mut ClosedLocationsSpec),
 ) -> Result<ClosedLocationsSpec> {
-    if let Err(ClientError::NotFound(_) | ClientError::Invalid(_)) =
+    if let Err(ClientError::NotFound(_)) =
         client.record::<ClosedLocations>(ClosedLocations::ID).await
     {
         let name = ClosedLocations::ID.parse()?;
@@ -161,11 +158,6 @@ async fn update_access_policy(
         {
             // Another client created the policy first, so update it below.
             Err(ClientError::Exists(_)) => {}
-            Err(ClientError::Invalid(reason)) if reason.starts_with("there is no kind") => {
-                let message = "the leader runs an earlier release, which does not support closed locations or --strict";
-                return Err(CliError::new(ExitClass::Conflict, message)
-                    .with_hint("upgrade all coordinators first"));
-            }
             result => return Ok(result?.spec),
         }
     }

@@ -188,7 +188,7 @@ impl KMeansPlan {
             batch_rows.extend(self.batch_rows(batch, lane).into_iter().map(|row| (lane, row)));
         }
 
-        // A gang can include ranks of an earlier release, which run no collective here.
+        // Every rank has the whole table, so no collective is needed.
         if !self.tables.train.is_streamed() {
             let mut points = vec![0.0; positions.len() * self.features()];
             for (&position, point) in positions.iter().zip(points.chunks_mut(self.features())) {

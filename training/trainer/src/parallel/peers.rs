@@ -239,7 +239,7 @@ fn host_count(group: &dyn Communicator) -> usize {
 fn max_sum_len(group: &dyn Communicator) -> usize {
     // Ranks that share a host retain memory for their largest call.
     let has_one_rank_per_host = host_count(group) == group.world_size() as usize;
-    if has_one_rank_per_host && group.protocol() == Protocol::DeepPipeline {
+    if has_one_rank_per_host && group.protocol() == Protocol::Hierarchical {
         MAX_NETWORK_SUM_LEN
     } else {
         MAX_MESSAGE_LEN

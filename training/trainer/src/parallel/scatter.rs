@@ -100,9 +100,7 @@ impl ShardedGradients {
                 self.exchange_time += exchange_time;
                 match self.protocol {
                     Protocol::Flat => block.add_lanes(&round.subtrees, &received[0], shard_len),
-                    Protocol::Hierarchical | Protocol::DeepPipeline => {
-                        block.add_sums(&round.subtrees, received, shard_len)
-                    }
+                    Protocol::Hierarchical => block.add_sums(&round.subtrees, received, shard_len),
                 }
             }
 
@@ -185,9 +183,7 @@ impl GradientReducer for ShardedGradients {
             Vec::from_iter(sums.map(|(_, sum)| sum.pad_shards(edges, padded_len, device)));
         let operation = match self.protocol {
             Protocol::Flat => Exchange::AllToAll,
-            Protocol::Hierarchical | Protocol::DeepPipeline => {
-                Exchange::ScatterLanes(self.tree, subtrees_by_rank.to_vec())
-            }
+            Protocol::Hierarchical => Exchange::ScatterLanes(self.tree, subtrees_by_rank.to_vec()),
         };
         let subtrees = self.tree.merge_subtrees(subtrees_by_rank.iter().flatten());
         let exchange = if subtrees.is_empty() {

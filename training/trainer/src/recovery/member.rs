@@ -12,8 +12,7 @@ use std::time::{Duration, Instant};
 use api::Rank;
 use api::protocol::control::{ControlError, ControlSocket, OrderReceiver};
 use api::protocol::data_plane::DataPlane;
-use api::protocol::session::{FINAL_FLIGHT_LOG_REQUEST, RankOrder, RankReport};
-use api::spec::command::CommandSpec;
+use api::protocol::session::{Collectives, FINAL_FLIGHT_LOG_REQUEST, RankOrder, RankReport};
 use checkpoint::ManifestInfo;
 use collective::{
     CollectiveError, Communicator, FlightRecorder, GroupOptions, Listener, ProcessGroup, Protocol,
@@ -311,12 +310,12 @@ impl GangMember {
         let listen_address = listener.address();
         let fingerprint = self.fingerprint.clone();
         self.control.report(&RankReport::Listening { address: listen_address, fingerprint })?;
-        let (addresses, level) = loop {
+        let (addresses, collectives) = loop {
             match self.orders.next(ORDER_TIMEOUT)? {
-                RankOrder::Peers { generation, addresses, level }
+                RankOrder::Peers { generation, addresses, collectives }
                     if generation == membership.generation =>
                 {
-                    break (addresses, level);
+                    break (addresses, collectives);
                 }
                 RankOrder::Regroup(order) if order.generation > membership.generation => {
                     return Err(Interruption::Superseded(Box::new((*order).into())));
@@ -326,11 +325,9 @@ impl GangMember {
             }
         };
 
-        // During a rolling upgrade, some ranks may know only an older protocol.
-        let protocol = match level {
-            CommandSpec::BF16_GRADIENTS_LEVEL.. => Protocol::DeepPipeline,
-            CommandSpec::LARGE_MODEL_LEVEL.. => Protocol::Hierarchical,
-            _ => Protocol::Flat,
+        let protocol = match collectives {
+            Collectives::Flat => Protocol::Flat,
+            Collectives::Hierarchical => Protocol::Hierarchical,
         };
         let options = GroupOptions {
             job: rank_state.spec.name.clone(),

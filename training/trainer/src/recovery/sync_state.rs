@@ -128,7 +128,7 @@ pub fn synchronize_state(
                 });
                 parts.collect::<Result<Vec<_>, _>>()
             };
-            let parts = match mesh.is_sharded() && offers.iter().all(|it| it.reports_read_result) {
+            let parts = match mesh.is_sharded() {
                 true => read_with_cross_check(communicator, read)?,
                 false => read(membership.rank)?,
             };
@@ -462,14 +462,6 @@ mod tests {
             };
             read_with_cross_check(&mut group, read).map_err(|error| error.damaged_step().is_some())
         })
-    }
-
-    #[test]
-    fn older_rank_is_not_expected_to_report_its_read_result() {
-        let old_offer = r#"{"step":null,"is_ready":false,"layouts":[null,null],"host":"a"}"#;
-        assert!(
-            !serde_json::from_str::<StateOffer>(old_offer).expect("an offer").reports_read_result
-        );
     }
 
     #[test]

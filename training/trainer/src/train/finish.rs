@@ -351,10 +351,7 @@ fn decide_sharding(
     let can_shard = protocol != Protocol::Flat;
     let decision = match can_shard {
         true => "so it is sharded",
-        false => {
-            "but it stays one file, because some hosts run an earlier release, or a GPU ran out \
-             of memory"
-        }
+        false => "but it stays one file, because a GPU ran out of memory",
     };
     (can_shard, Some(format!("the model has {bytes} bytes, more than {max_bytes}, {decision}")))
 }
@@ -368,7 +365,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_model_above_the_threshold_is_sharded_unless_a_rank_is_too_old() {
+    fn a_model_above_the_threshold_is_sharded_unless_collectives_are_flat() {
         let output = OutputConfig::default();
         for (is_packed, threshold) in [(false, 5 << 40), (true, 16 << 30)] {
             let decide = |bytes, protocol| decide_sharding(&output, bytes, is_packed, protocol);

@@ -26,10 +26,8 @@ async fn write_line(spooler: &Spooler, task: &TaskId, sequence: u64) {
     spooler.flush(task, true).await;
 }
 
-fn recorder(spooler: &Spooler, leader_is_current: bool) -> MetricsRecorder {
-    let ledger = Ledger::new();
-    ledger.set_leader_reads_merged_logs(leader_is_current);
-    MetricsRecorder::new(task(1), spooler.clone(), Arc::new(ledger))
+fn recorder(spooler: &Spooler) -> MetricsRecorder {
+    MetricsRecorder::new(task(1), spooler.clone(), Arc::new(Ledger::new()))
 }
 
 /// A worker with one task.
@@ -43,7 +41,7 @@ struct TestWorker {
 
 impl TestWorker {
     /// Starts a worker whose store listings each take `list_delay`.
-    async fn start(leader_is_current: bool, list_delay: Duration) -> Self {
+    async fn start(list_delay: Duration) -> Self {
         let folder = tempfile::tempdir().expect("a folder");
         let objects = Arc::new(InMemory::new());
         let logs_dir = folder.path().to_owned();
@@ -54,7 +52,7 @@ impl TestWorker {
         let spooler = Spooler::start(logs_dir.clone(), 1 << 20).expect("starts");
         let archiver =
             OutputArchiver::start(Store::with_inner(slow_store, "slow"), logs_dir, Arc::default());
-        let recorder = recorder(&spooler, leader_is_current);
+        let recorder = recorder(&spooler);
         archiver.follow(&task(1), recorder.clone()).await;
 
         // Wait until the uploader has scanned for a previous worker's tasks.
@@ -94,7 +92,7 @@ impl TestWorker {
 
 #[tokio::test]
 async fn chunks_are_merged_and_a_worker_without_its_cursor_loses_no_line() {
-    let worker = TestWorker::start(true, Duration::ZERO).await;
+    let worker = TestWorker::start(Duration::ZERO).await;
     for sequence in 0..14 {
         worker.write(sequence, 1.0).await;
         worker.archiver.flush(true).await;
@@ -115,7 +113,7 @@ async fn chunks_are_merged_and_a_worker_without_its_cursor_loses_no_line() {
 
 #[tokio::test]
 async fn uploads_continue_while_listings_hang() {
-    let worker = TestWorker::start(true, Duration::from_secs(3_600)).await;
+    let worker = TestWorker::start(Duration::from_secs(3_600)).await;
     let upload_loop = async {
         for sequence in 0..30 {
             worker.write(sequence, 1.0).await;
@@ -130,21 +128,8 @@ async fn uploads_continue_while_listings_hang() {
 }
 
 #[tokio::test]
-async fn older_leader_gets_all_output_unmerged() {
-    let worker = TestWorker::start(false, Duration::ZERO).await;
-    for sequence in 0..14 {
-        worker.write(sequence, 0.0).await;
-        worker.archiver.flush(false).await;
-    }
-    assert_eq!(worker.stored_point_count().await, 14);
-    worker.archiver.mark_finished(&task(1)).await;
-    worker.archiver.flush(true).await;
-    assert_eq!(worker.stored_line_counts().await, [1; 14]);
-}
-
-#[tokio::test]
 async fn idle_replica_holds_points_until_next_request() {
-    let worker = TestWorker::start(true, Duration::ZERO).await;
+    let worker = TestWorker::start(Duration::ZERO).await;
     // Each step is (requests, forced flush, expected points in the store).
     let steps = [
         (1.0, false, 1),
@@ -174,7 +159,7 @@ async fn output_waits_on_disk_while_the_store_is_down() {
     let spooler = Spooler::start(logs_dir.clone(), 1 << 20).expect("starts");
     let archiver =
         OutputArchiver::start(store.clone(), logs_dir.clone(), spooler.upload_ready.clone());
-    archiver.follow(&task(1), recorder(&spooler, true)).await;
+    archiver.follow(&task(1), recorder(&spooler)).await;
 
     // With a file in place of the store's folder, every write fails.
     fs::remove_dir_all(&store_dir).expect("removes");

@@ -249,18 +249,12 @@ impl MetricsRecorder {
         true
     }
 
-    /// Returns whether the leader is recent enough to read merged logs.
-    pub(crate) fn can_merge(&self) -> bool {
-        self.lock().ledger.leader_reads_merged_logs()
-    }
-
     /// Returns whether the points since `uploaded_at` may stay on disk because the replica is idle.
     pub(crate) fn can_defer_upload(&self, uploaded_at: Instant) -> bool {
         let inner = self.lock();
         // How long the spool takes to fill at 1 KiB per second.
         let disk_capacity_time = Duration::from_secs(inner.spooler.max_bytes >> 10);
-        inner.ledger.leader_reads_merged_logs()
-            && inner.idle_since.is_some_and(|since| since <= uploaded_at)
+        inner.idle_since.is_some_and(|since| since <= uploaded_at)
             && uploaded_at.elapsed() < MAX_IDLE_UPLOAD_DELAY.min(disk_capacity_time)
     }
 

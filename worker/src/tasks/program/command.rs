@@ -157,7 +157,6 @@ pub(super) fn build_program(
     environment.insert("PYTHONUNBUFFERED".into(), "1".into());
 
     let mut streamed_channels = spec.streamed_channels.clone();
-    // Deciding this here keeps the spec readable for older workers, which download the channels.
     if LibraryAlgorithm::from_command(&spec).is_some_and(|it| it.partitions_tables) {
         streamed_channels.extend(spec.channels.keys().filter(|name| *name != "model").cloned());
 
@@ -494,16 +493,11 @@ fn host_share<'a>(
     let host = &context.resources;
     // A worker without GPUs of its own passes on those that it was given, for example by Slurm.
     let inherited_count = if host.gpus.is_empty() { inherited_gpu_count() } else { 0 };
-    // An older coordinator does not send the GPU count.
-    let granted_count = match assignment.group_world_size {
-        0 => assignment.spec.resources.gpus,
-        _ => assignment.gpus,
-    };
 
     HostShare {
         host,
         processes: replica.map_or(processes_on_host, |replica| replica.replicas_per_host),
-        gpus: granted_count.max(inherited_count),
+        gpus: assignment.gpus.max(inherited_count),
         has_driver: has_driver(),
         has_other_accelerators: has_other_accelerators() || host.gpus.is_empty() && has_driver(),
     }

@@ -68,8 +68,6 @@ pub(super) enum WorkloadLookup {
 #[derive(Deserialize)]
 pub(super) struct WorkloadStatus {
     pub(super) phase: Phase,
-    /// Older leaders may omit this.
-    #[serde(default)]
     pub(super) submitted_ms: u64,
 }
 

@@ -132,10 +132,9 @@ impl ProgramLink {
         }
     }
 
-    /// Sends a report on the program's behalf, unless the leader is too old to understand it or the
-    /// exit was already reported.
+    /// Sends a report on the program's behalf, unless the exit was already reported.
     pub(super) fn report(&self, report: RankReport) {
-        if self.offer.is_supported_by_leader && !self.live_state.is_exit_reported() {
+        if !self.live_state.is_exit_reported() {
             self.ledger
                 .report(&self.id, RankMessage { generation: self.live_state.generation(), report });
         }

@@ -121,9 +121,6 @@ async fn handle_handshake(mut stream: UnixStream, link: Arc<ProgramLink>, rank_s
             return;
         }
         (Some(Hello::Notices), _) => "too many processes are listening for notices",
-        _ if !link.offer.is_supported_by_leader => {
-            "the coordinators run an earlier release; upgrade them"
-        }
         (Some(Hello::Checkpoints), _) => {
             if let Some(staged) = link.staged_checkpoints.get() {
                 staged.serve(stream);

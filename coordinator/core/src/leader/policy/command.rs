@@ -92,7 +92,7 @@ pub(super) fn build_assignment(
 
     let is_new_node = spec.engine.is_some() && workload.phase() == Phase::Running;
     let mut assignment = CommandAssignment {
-        // Clear the fields that only the leader uses. Workers of release 2e51e9c would reject them.
+        // Clear the fields that only the leader uses.
         spec: CommandSpec {
             limits: Default::default(),
             outputs: Vec::new(),
@@ -197,7 +197,7 @@ impl Leader {
         let mut presence = self.locate_tasks(command, now);
         let is_inherited =
             self.gangs.get(&command.id).is_some_and(|gang| !gang.is_placed_by_this_leader());
-        if is_inherited && command.phase() == Phase::Starting && !self.may_mix_releases(command) {
+        if is_inherited && command.phase() == Phase::Starting {
             // The previous leader's start orders may have been lost. A completed process would be
             // in the record, so a missing process is assumed not to have started. If its slot was
             // given to another workload, however, the previous leader must have seen it die.

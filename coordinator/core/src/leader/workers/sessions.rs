@@ -173,7 +173,6 @@ impl WorkerRegistry {
             host,
             slots,
             supports_offloading: hello.supports_offloads,
-            has_rank_sockets: hello.has_rank_sockets,
             feature_level: hello.level,
             isolation: hello.isolation,
             missing_capabilities: hello.missing_capabilities,

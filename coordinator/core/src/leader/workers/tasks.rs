@@ -6,10 +6,9 @@
 use std::net::SocketAddr;
 
 use api::ids::{Name, Step, TaskId};
-use api::protocol::session::{Assignment, CoordinatorMessage, RankOrder, Regroup};
+use api::protocol::session::{Assignment, Collectives, CoordinatorMessage, RankOrder, Regroup};
 use api::records::Placement;
 use api::resources::GrantedResources;
-use api::spec::command::CommandSpec;
 
 use super::{TaskStage, TaskState, WorkerRegistry};
 use crate::decision::{Millis, SessionId};
@@ -150,11 +149,8 @@ impl WorkerRegistry {
         placements: &[Placement],
         addresses: &[SocketAddr],
     ) {
-        let workers = placements.iter().filter_map(|placement| self.workers.get(&placement.worker));
-        let mut level = workers.map(|worker| worker.feature_level).min().unwrap_or(0);
-        if job.status.flat_collectives {
-            level = level.min(CommandSpec::LARGE_MODEL_LEVEL - 1);
-        }
+        let collectives =
+            if job.status.flat_collectives { Collectives::Flat } else { Collectives::Hierarchical };
 
         for placement in placements {
             let task = job.task_id(placement);
@@ -166,7 +162,8 @@ impl WorkerRegistry {
                 state.has_peers = true;
                 let generation = job.generation();
                 let addresses = addresses.to_vec();
-                draft.deliver(session, &task, RankOrder::Peers { generation, addresses, level });
+                let order = RankOrder::Peers { generation, addresses, collectives };
+                draft.deliver(session, &task, order);
             }
         }
     }

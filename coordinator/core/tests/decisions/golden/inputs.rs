@@ -9,13 +9,13 @@ use api::price::{HostPrice, Market};
 use api::protocol::command::{ApplyRequest, Command};
 use api::protocol::events::{Evaluation, ModelArtifact, SlowestRank, StepMetrics, StepTime};
 use api::protocol::session::{
-    ExitCause, LeaveScope, RankReport, SetupFailure, StopCause, TaskEvent, TaskView, WorkerHello,
-    WorkerMessage,
+    CURRENT_LEVEL, ExitCause, LeaveScope, OLDEST_LEVEL, RankReport, SetupFailure, StopCause,
+    TaskEvent, TaskView, WorkerHello, WorkerMessage,
 };
 use api::records::{KIND_ENDPOINT, KIND_JOB, KIND_REPLICAS, Workload};
 use api::resources::{GpuList, HostResources};
 use api::spec::WorkloadSpec;
-use api::spec::command::{CommandSpec, KIND_COMMAND, PROGRAM_FINGERPRINT};
+use api::spec::command::{KIND_COMMAND, PROGRAM_FINGERPRINT};
 use api::spec::transform::TransformProgress;
 use api::units::TimeSpan;
 use coordinator_core::{EligibleWorkers, LeaderInput, SessionId, TaskAttempt};
@@ -281,18 +281,10 @@ impl ScriptRunner {
             price: parse_price(args),
             unhealthy_reason: args.options.get("unhealthy").map(|text| (*text).to_owned()),
             incarnation: args.numeric_option("incarnation").unwrap_or(1),
-            // The `release` option simulates a worker from an earlier release.
-            supports_offloads: !args.options.contains_key("release"),
-            buffers_metric_points: true,
-            has_rank_sockets: !args.options.contains_key("release"),
-            level: match args.options.contains_key("release") {
-                true => 0,
-                false => CommandSpec::LEVEL,
-            },
+            // The `release` option simulates a worker of the previous release.
+            level: if args.options.contains_key("release") { OLDEST_LEVEL } else { CURRENT_LEVEL },
             isolation: api::protocol::tenant::IsolationSupport {
-                can_confine: ["release", "obstacle"]
-                    .iter()
-                    .all(|key| !args.options.contains_key(key)),
+                can_confine: !args.options.contains_key("obstacle"),
                 unsupported_reason: option_or("obstacle", "").replace('_', " "),
                 project: args.options.get("serves").map(|it| (*it).to_owned()),
             },
@@ -399,12 +391,6 @@ impl ScriptRunner {
             }
             "waits-for-store" => RankReport::waiting_for_store(),
             "waits-for-input" => RankReport::Busy { activity: RankReport::BUSY_WITH_INPUT.into() },
-            "streams" => {
-                let report = serde_json::json!({ "channel": "train", "streamed": true });
-                RankReport::Data {
-                    channels: vec![serde_json::from_value(report).expect("a report")],
-                }
-            }
             "paused" => RankReport::Paused { step: step() },
             "ready" => RankReport::Ready {
                 fingerprint: (*args.options.get("fingerprint").unwrap_or(&default_fingerprint))

@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 
 use api::protocol::events::JobEvent;
-use api::protocol::session::{Assignment, CoordinatorMessage, RankOrder};
+use api::protocol::session::{Assignment, Collectives, CoordinatorMessage, RankOrder};
 use api::records::{
     CheckpointRecord, KIND_CHECKPOINT, KIND_JOB, KIND_REPLICAS, Placement, ReplicasRecord, Workload,
 };
@@ -328,10 +328,12 @@ fn trace_message(message: &CoordinatorMessage) -> String {
         }
         CoordinatorMessage::Deliver { task, order } => {
             let order = match order {
-                RankOrder::Peers { addresses, .. } => {
+                RankOrder::Peers { addresses, collectives, .. } => {
                     let peer_addresses: Vec<String> =
                         addresses.iter().map(ToString::to_string).collect();
-                    format!("peers {}", peer_addresses.join(" "))
+                    let flat_note =
+                        if matches!(collectives, Collectives::Flat) { " flat" } else { "" };
+                    format!("peers {}{flat_note}", peer_addresses.join(" "))
                 }
                 RankOrder::Regroup(regroup) => {
                     assert!(regroup.secret.reveal().is_empty(), "the core knows no secret");

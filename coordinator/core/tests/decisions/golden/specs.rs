@@ -116,6 +116,9 @@ pub(super) fn job_spec(args: &ScriptArgs<'_>) -> JobSpec {
     if args.has_flag("bf16") {
         spec.parallel.gradient_precision = api::job::GradientPrecision::Bf16;
     }
+    if args.has_flag("fp8") {
+        spec.resources.precision = api::job::Precision::Fp8;
+    }
     if args.has_flag("replace") {
         spec.recovery.stragglers = api::job::StragglerPolicy::Replace;
     }

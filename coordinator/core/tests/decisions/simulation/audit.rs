@@ -11,7 +11,7 @@ mod results;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use api::ids::{Generation, Name, TaskId};
+use api::ids::{Name, TaskId};
 use api::protocol::command::Command;
 use coordinator_core::{Millis, RecordKey, Transaction};
 
@@ -58,8 +58,6 @@ pub struct Audit {
     pub retention_ms: Option<u64>,
     /// The number of workload record writes so far.
     pub workload_writes: usize,
-    /// For each job whose ranks have reported that they stream, the generation at that time.
-    pub first_streaming_generations: BTreeMap<Name, Generation>,
     costs: CostModel,
     /// Descriptions of the actions that have happened and must not be repeated.
     completed_actions: BTreeSet<String>,
@@ -113,12 +111,6 @@ impl Audit {
         self.check_results(&commit);
         self.check_costs(&commit);
         self.check_ownership(&commit);
-
-        let streaming_jobs =
-            workloads.iter().filter(|job| job.status.data.iter().any(|it| it.streamed));
-        for job in streaming_jobs {
-            self.first_streaming_generations.entry(job.id.clone()).or_insert(job.status.generation);
-        }
 
         commit
             .created_records()

@@ -60,9 +60,6 @@ const GANG_EVENT_MINIMUMS: &[(&str, u64)] = &[
 
 /// Events that a few seeds of the themes `streams` and `sharing` must reach.
 const STORE_EVENTS: &[&str] = &[
-    "requested streams beside old workers",
-    "automatic streams beside old workers",
-    "groups of two releases",
     "store outages",
     "shown store waits",
     "stops that wait for the store",

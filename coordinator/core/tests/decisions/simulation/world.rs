@@ -6,7 +6,6 @@ mod commits;
 mod outages;
 mod processes;
 mod ranks;
-mod releases;
 mod settle;
 mod sharing;
 mod store;
@@ -16,7 +15,6 @@ mod workers;
 use std::collections::BTreeMap;
 
 use api::protocol::command::Command;
-use api::spec::command::CommandSpec;
 use coordinator_core::{LeaderInput, Millis};
 
 use self::clients::SimulatedClients;
@@ -35,9 +33,6 @@ const START_MS: u64 = 86_400_000 - 20_000;
 
 /// The delay before the leader retries a record whose archive read failed.
 const ARCHIVE_RETRY_MS: u64 = 1_000;
-
-/// The compatibility level of the release db08755, which cannot stream.
-const DB08755_LEVEL: u32 = 2;
 
 pub struct World {
     pub harness: LeaderHarness,
@@ -136,8 +131,6 @@ impl World {
             // Workers.
             "mixed" => self.has_mixed_numerics = true,
             "join" => self.add_worker(worker()),
-            "db08755" => self.install_release(worker(), DB08755_LEVEL),
-            "upgrade" => self.install_release(worker(), CommandSpec::LEVEL),
             "attach" => self.attach_worker(worker()),
             "detach" => self.detach_worker(worker()),
             "cut" => _ = self.drop_connection(worker()),

@@ -12,7 +12,6 @@ use api::ids::{Generation, NodeId, Secret, Step as TrainStep};
 use api::protocol::events::{CheckpointInfo, StepMetrics};
 use api::protocol::session::WorkerHello;
 use api::records::{KIND_REPLICAS, ReplicasRecord};
-use api::spec::command::CommandSpec;
 use api::units::TimeSpan;
 use coordinator_core::kinds::experiment;
 use coordinator_core::{
@@ -312,7 +311,7 @@ pub fn worker_hello(name: &str, slots: u32) -> WorkerHello {
         buffers_metric_points: true,
         accepts_task_secrets: true,
         has_rank_sockets: true,
-        level: CommandSpec::LEVEL,
+        level: api::protocol::session::CURRENT_LEVEL,
         snapshot_address: None,
         isolation: api::protocol::tenant::IsolationSupport {
             can_confine: true,

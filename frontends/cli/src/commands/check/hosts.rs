@@ -188,7 +188,7 @@ fn report_outcome(
             }
             Ok(RankMessage::Measurement(measurement)) => measurements.push(measurement),
             Ok(RankMessage::Finished(failure)) => drop(failure_by_rank.insert(rank, failure)),
-            // For example, the usage error of an older release that has no `--as-rank`.
+            // The program has failed before it could send a message.
             Err(_) if text.starts_with("error: ") => drop(error_lines.insert(rank, text)),
             Err(_) => {}
         }

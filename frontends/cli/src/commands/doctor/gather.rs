@@ -143,11 +143,7 @@ async fn query_cluster(access: &ClusterAccess, facts: &mut DoctorFacts) {
 
 async fn query_leader(client: &ClusterClient) -> Result<ClusterFacts, ClientError> {
     let permissions = client.whoami().await?;
-    let schedules = match client.all_records::<BackupSchedule>().await {
-        // A leader running an older release does not know this record kind.
-        Err(ClientError::Invalid(_)) => Vec::new(),
-        result => result?,
-    };
+    let schedules = client.all_records::<BackupSchedule>().await?;
     let backups = schedules
         .into_iter()
         .map(|it| (it.id, it.desired_state != DesiredState::Running, it.status));
@@ -162,8 +158,6 @@ async fn query_leader(client: &ClusterClient) -> Result<ClusterFacts, ClientErro
             Ok(response) => {
                 rotation_states[index] = response.versions.iter().map(|it| it.state).collect()
             }
-            // A leader running an older release does not know this command.
-            Err(ClientError::Invalid(_)) => {}
             Err(ClientError::Conflict(text)) => keys_error = Some(text),
             Err(error) => return Err(error),
         }
@@ -229,11 +223,7 @@ async fn query_coordinator(access: ClusterAccess, address: Address) -> Coordinat
     facts.node = reply.node;
     facts.open_buckets = reply.open_buckets;
     facts.buckets_error = reply.buckets_error;
-    if reply.time_ms == 0 {
-        facts.buckets_error = "a coordinator is running an earlier release".to_owned();
-    }
-    facts.clock_offset_ms =
-        (reply.time_ms > 0).then(|| reply.time_ms.wrapping_sub(api::now_ms()).cast_signed());
+    facts.clock_offset_ms = Some(reply.time_ms.wrapping_sub(api::now_ms()).cast_signed());
     facts.hosts =
         reply.hosts_json.iter().filter_map(|it| serde_json::from_slice(it).ok()).collect();
 

@@ -166,20 +166,18 @@ fn error_with_table_row(failure: BatchError, table_rows: &[u64]) -> CliError {
 }
 
 /// Sends the records in `files` in order, and adds the `(written, superseded)` record counts to
-/// `totals`. A record is superseded if the online store has a newer event. With `check_only`, the
-/// records are validated but not written.
+/// `totals`. A record is superseded if the online store has a newer event.
 async fn send_records(
     client: &ClusterClient,
     group: &str,
     files: &[PathBuf],
     target_store: Option<TargetStore>,
-    check_only: bool,
     totals: &Cell<(u64, u64)>,
 ) -> Result<()> {
     for path in files {
         let mut batches = BatchReader::new(File::open(path).or_internal(READ_ERROR)?);
         while let Some(batch) = batches.next_batch().or_internal(READ_ERROR)? {
-            let write_result = client.write_batch(group, &batch, target_store, check_only).await;
+            let write_result = client.write_batch(group, &batch, target_store).await;
             let write_result =
                 write_result.map_err(|error| error_with_table_row(error, &batch.rows))?;
 
@@ -204,13 +202,6 @@ async fn validate_and_split(
 ) -> Result<Vec<Vec<PathBuf>>> {
     let details = &task_output.summary.details;
     let path = task_output.result_path(RECORDS_FILE);
-    // A worker running an older release produces a ready-made records file instead of Parquet.
-    if details["is_parquet"] != true {
-        let files = vec![path];
-        // `true` is `check_only`.
-        send_records(client, group, &files, target_store, true, &Cell::default()).await?;
-        return Ok(vec![files]);
-    }
 
     // An empty dry-run batch checks that the group accepts the write.
     client
@@ -245,7 +236,7 @@ pub(super) async fn write_records(
 
     let totals = Cell::default();
     let uploads =
-        lanes.iter().map(|files| send_records(client, group, files, target_store, false, &totals));
+        lanes.iter().map(|files| send_records(client, group, files, target_store, &totals));
     let upload_result = futures::future::try_join_all(uploads).await;
     let (records, superseded_count) = totals.get();
     let hint = format!("at least {records} rows were written: rerun the load");

@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use api::protocol::query::{Condition, Operator, Query};
 use api::records::{KIND_JOB, Workload};
+use api::retired;
 use api::spec::WorkloadSpec;
 use api::spec::command::KIND_COMMAND;
-use api::{ExitClass, retired};
 use clap::Args;
 use client::ClusterClient;
 use coordinator_core::kinds::Envelope;
@@ -56,25 +56,9 @@ pub async fn list(global: &GlobalArgs, args: &JobsArgs) -> Result<()> {
         return args.listing.print(global, &client, query, &layout).await;
     }
 
-    let filter_commands = |field: &str, value: Value| {
-        let condition = Condition::new(field, Operator::Equal, value);
-        let filter = vec![Condition { kind: Some(KIND_COMMAND.into()), ..condition }];
-        Query { filter, ..query.clone() }
-    };
-    match args
-        .listing
-        .print(global, &client, filter_commands(LISTED_COLUMN, true.into()), &layout)
-        .await
-    {
-        // A coordinator running an older release does not know `LISTED_COLUMN`. List the commands
-        // that have not ended instead.
-        Err(error) if error.class() == ExitClass::Usage => {
-            args.listing
-                .print(global, &client, filter_commands("ended", Value::Null), &layout)
-                .await
-        }
-        result => result,
-    }
+    let is_listed = Condition::new(LISTED_COLUMN, Operator::Equal, Value::Bool(true));
+    let filter = vec![Condition { kind: Some(KIND_COMMAND.into()), ..is_listed }];
+    args.listing.print(global, &client, Query { filter, ..query }, &layout).await
 }
 
 struct JobsLayout {

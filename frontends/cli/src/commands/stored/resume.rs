@@ -154,8 +154,7 @@ async fn check_no_further_copy(client: &ClusterClient, name: &str) -> Result<()>
 
     for kind in [KIND_JOB, KIND_COMMAND] {
         let Ok(record) = client.workload(kind, name).await else { continue };
-        // A leader without a marker runs an earlier release, which cannot search the store.
-        if !record.status.phase.is_terminal() || client.whoami().await?.cluster_marker.is_none() {
+        if !record.status.phase.is_terminal() {
             break;
         }
 

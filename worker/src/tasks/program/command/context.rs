@@ -63,7 +63,6 @@ impl CommandContext<'_> {
             initial_placement: assignment.rank_placement(),
             restore: assignment.restore.clone(),
             is_joining: assignment.is_joining,
-            is_supported_by_leader: assignment.secret.is_some(),
             rejection_reason: rejections
                 .into_iter()
                 .find_map(|(applies, reason)| applies.then_some(reason)),

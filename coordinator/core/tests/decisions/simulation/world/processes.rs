@@ -54,8 +54,8 @@ pub struct SimulatedProcess {
     pub is_waiting: bool,
     pub address: Option<SocketAddr>,
     pub has_peers: bool,
-    /// The compatibility level that came with the peers' addresses. It selects the ranks' protocol.
-    pub protocol_level: u32,
+    /// Whether the order with the addresses of the peers asked for flat collectives.
+    pub has_flat_collectives: bool,
     /// Whether the process cannot continue until the store is back.
     pub waits_for_store: bool,
     pub stage: ProcessStage,
@@ -90,7 +90,7 @@ impl SimulatedProcess {
             is_waiting: false,
             address: None,
             has_peers: false,
-            protocol_level: 0,
+            has_flat_collectives: false,
             waits_for_store: false,
             stage: ProcessStage::Starting,
             is_stopping: false,

@@ -65,8 +65,7 @@ impl World {
             }
             ProcessStage::Starting => {
                 let report = process.listen(task, fingerprint);
-                self.report_automatic_streaming(worker_name, task);
-                self.worker(worker_name).report(task, report);
+                worker.report(task, report);
             }
             ProcessStage::Listening if process.has_peers => self.form_group(worker_name, task),
             // A rank ignores stop orders until it runs, so it misses its worker's deadline.
@@ -141,8 +140,8 @@ impl World {
             members().all(|it| it.restore_step == checkpoint_step),
             "other checkpoints: `{task}`"
         );
-        let levels: BTreeSet<_> = members().map(|it| it.protocol_level).collect();
-        assert_eq!(levels.len(), 1, "ranks with different protocols meet: `{task}`");
+        let protocols: BTreeSet<_> = members().map(|it| it.has_flat_collectives).collect();
+        assert_eq!(protocols.len(), 1, "ranks with different protocols meet: `{task}`");
         check_replica_groups(members().collect());
         let newest_state = members().filter_map(|it| it.state_step).max();
 
@@ -158,10 +157,6 @@ impl World {
             newest_state.is_some() || !continues_with_survivors,
             "nobody holds a state: `{task}` in {generation}"
         );
-
-        let releases: BTreeSet<_> =
-            group.iter().map(|(name, _)| self.workers[name].level).collect();
-        self.coverage.count_if("groups of two releases", releases.len() > 1);
 
         for (worker_name, task) in &group {
             let process = self.worker(worker_name).process(task);

@@ -4,7 +4,6 @@
 use api::protocol::command::Command;
 use api::records::{DesiredState, KIND_CHECKPOINT, Phase};
 use api::spec::WorkloadSpec;
-use api::spec::command::CommandSpec;
 use coordinator_core::RecordKey;
 use serde_json::{Value, json};
 
@@ -47,7 +46,6 @@ impl World {
         self.set_store_down(false);
         for name in self.worker_names() {
             self.thaw_worker(name);
-            self.install_release(name, CommandSpec::LEVEL);
         }
         self.advance_time(0);
 

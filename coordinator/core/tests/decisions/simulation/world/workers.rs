@@ -6,11 +6,10 @@ use std::collections::{BTreeMap, VecDeque};
 
 use api::ids::{Generation, Name, TaskId};
 use api::protocol::session::{
-    Assignment, CoordinatorMessage, ExitCause, LeaveScope, RankOrder, RankReport, SetupFailure,
-    TaskEvent, TaskView, WorkerHello, WorkerMessage,
+    Assignment, Collectives, CoordinatorMessage, ExitCause, LeaveScope, RankOrder, RankReport,
+    SetupFailure, TaskEvent, TaskView, WorkerHello, WorkerMessage,
 };
 use api::resources::{GpuList, GrantedResources, HostResources};
-use api::spec::command::CommandSpec;
 use coordinator_core::{LeaderInput, Millis, SessionId};
 
 use super::World;
@@ -23,8 +22,6 @@ use crate::support::{LEASE_MS, worker_hello};
 pub struct SimulatedWorker {
     /// Identifies the worker process, and increases on each restart.
     incarnation: u64,
-    /// The compatibility level of the worker's release.
-    pub level: u32,
     pub session: Option<SessionId>,
     /// Whether the worker is suspended: it sends no messages and its processes make no progress.
     pub is_frozen: bool,
@@ -118,11 +115,9 @@ impl SimulatedWorker {
 
 impl World {
     pub(super) fn add_worker(&mut self, name: &'static str) {
-        self.workers.entry(name).or_insert_with(|| SimulatedWorker {
-            incarnation: 1,
-            level: CommandSpec::LEVEL,
-            ..SimulatedWorker::default()
-        });
+        self.workers
+            .entry(name)
+            .or_insert_with(|| SimulatedWorker { incarnation: 1, ..SimulatedWorker::default() });
     }
 
     pub(super) fn worker(&mut self, name: &str) -> &mut SimulatedWorker {
@@ -173,7 +168,6 @@ impl World {
         let hello = WorkerHello {
             unhealthy_reason: worker.unhealthy.clone(),
             incarnation: worker.incarnation,
-            level: worker.level,
             tasks: worker.inventory(),
             price: host.price(),
             resources: HostResources {
@@ -264,7 +258,6 @@ impl World {
         let unhealthy_reason = worker.unhealthy.take();
         *worker = SimulatedWorker {
             incarnation,
-            level: worker.level,
             unhealthy: unhealthy_reason,
             is_frozen: true,
             ..SimulatedWorker::default()
@@ -372,16 +365,14 @@ impl World {
             }
             CoordinatorMessage::Deliver { task, order } => {
                 let is_departing = worker.is_departing();
-                let worker_level = worker.level;
                 let Some(process) = worker.tasks.get_mut(&task) else { return };
                 match order {
-                    RankOrder::Peers { generation, addresses, level } => {
+                    RankOrder::Peers { generation, addresses, collectives } => {
                         assert!(process.is_rank() && process.rank.is_some(), "peers for `{task}`");
                         assert_eq!(generation, process.generation, "`{task}`");
                         assert_eq!(addresses.len(), process.world_size as usize);
-                        assert!(level <= worker_level, "too new a protocol for `{task}`");
                         process.has_peers = true;
-                        process.protocol_level = level;
+                        process.has_flat_collectives = collectives == Collectives::Flat;
                     }
                     RankOrder::Regroup(regroup) => {
                         assert!(regroup.generation > process.generation, "`{task}` goes back");
@@ -423,7 +414,6 @@ impl World {
     ) {
         self.check_capacity(name, &task, &assignment, &resources);
         self.check_start_order(&task, &assignment);
-        self.check_worker_can_stream(name, &task, &assignment);
 
         let job = self.audit.mirror.workload(&task.workload).expect("a workload").clone();
         let worker = self.worker(name);
