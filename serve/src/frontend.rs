@@ -46,8 +46,8 @@ pub(crate) struct Frontend {
     pub(crate) metrics: Arc<ServerMetrics>,
     /// Lets other replicas read the example request.
     pub(crate) example_secret: Option<Secret>,
-    /// Whether a port without TLS admits only this process's Unix user and root.
-    pub(crate) rejects_other_users: bool,
+    /// Whether a port without TLS admits Unix users other than this process's user and root.
+    pub(crate) allows_other_users: bool,
     /// Cancelled when the server stops.
     pub(crate) stop_signal: CancellationToken,
 }
@@ -83,7 +83,7 @@ impl Frontend {
             examples: example_recorder,
             metrics,
             example_secret,
-            rejects_other_users: false,
+            allows_other_users: false,
             stop_signal,
         })
     }
@@ -122,7 +122,7 @@ impl Frontend {
 
         if self.limits.tls.is_some() {
             router = router.layer(axum::middleware::from_fn(gateway::reject_workers));
-        } else if self.rejects_other_users {
+        } else if !self.allows_other_users {
             router = router.layer(axum::middleware::from_fn(gateway::reject_other_users));
         }
 

@@ -32,13 +32,14 @@ impl ProgramServer {
     /// # Errors
     /// If the port is taken, or the model cannot be loaded.
     pub async fn start(
-        ServerOptions { listen, config }: ServerOptions,
+        ServerOptions { listen, config, allows_other_users }: ServerOptions,
         artifact: &ModelArtifact,
         plans: ModelPlans,
         store: StoreSection,
         gpu: Option<Gpu>,
     ) -> Result<Self, ServeError> {
-        let frontend = Frontend::bind(listen, &config).await?;
+        let mut frontend = Frontend::bind(listen, &config).await?;
+        frontend.allows_other_users = allows_other_users;
         let (failure_sender, failure_receiver) = tokio::sync::mpsc::channel(1);
         let serving = ServingOptions::default();
         let metrics = frontend.metrics.clone();

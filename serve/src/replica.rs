@@ -146,7 +146,6 @@ async fn serve(control: &ControlSocket, order: RankOrder) -> Result<(), ServeErr
         return Err(ServeError::Server("this assignment is not for a replica".into()));
     };
 
-    let has_project = access_scope.is_some();
     if let Some(access_scope) = access_scope {
         store::access_scope::restrict_process(*access_scope);
     }
@@ -179,8 +178,6 @@ async fn serve(control: &ControlSocket, order: RankOrder) -> Result<(), ServeErr
     let (listen, tls) = resolve_listen_address(assignment.listen, &data_plane)?;
     let mut frontend =
         Frontend::bind(listen, &serve_config).await?.for_endpoint(&assignment.endpoint, tls)?;
-    // With roles, the replica runs as its project's user, and the gateway as another.
-    frontend.rejects_other_users = !has_project;
     frontend.example_secret = Some(secret.clone());
     frontend.targets = SupportedTargets::from_model(&assignment.model);
     let capture = serving.capture.clone().map(DataCapture::new);

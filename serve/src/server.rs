@@ -61,6 +61,8 @@ pub struct ServerOptions {
     pub listen: SocketAddr,
     /// Batching, limits and timeouts.
     pub config: ServeSection,
+    /// Whether to answer Unix users other than this process's user and root.
+    pub allows_other_users: bool,
 }
 
 /// A bound server, ready to run.
@@ -193,7 +195,8 @@ impl Container for BuiltInModel {
 impl ModelServer {
     /// Binds the port and starts the compute thread.
     pub async fn bind(options: ServerOptions, model: LoadedModel) -> Result<Self, ServeError> {
-        let frontend = Frontend::bind(options.listen, &options.config).await?;
+        let mut frontend = Frontend::bind(options.listen, &options.config).await?;
+        frontend.allows_other_users = options.allows_other_users;
         Self::start(frontend, options.config, model)
     }
 

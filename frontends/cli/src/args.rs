@@ -276,6 +276,9 @@ pub struct ServeArgs {
     /// Address to listen on [default: serve.listen in cluster.toml].
     #[arg(long)]
     pub listen: Option<SocketAddr>,
+    /// Also answer other Unix users of this host, such as a proxy's user. They need no credentials.
+    #[arg(long)]
+    pub allow_other_users: bool,
     /// Compute on the first GPU that CUDA_VISIBLE_DEVICES allows. A language model that does not
     /// fit there uses all of them, with vLLM.
     #[arg(long)]

@@ -59,8 +59,9 @@ pub async fn reject_other_users(request: Request, next: Next) -> Response {
         return next.run(request).await;
     }
 
-    let message = "this port admits only its worker's Unix user and root: call a coordinator, \
-                   and run it as one of these users or turn on roles";
+    let message = "this port admits only its own Unix user and root: pass --allow-other-users to \
+                   `cluster serve`, or call an endpoint through a coordinator that runs as root or \
+                   as the worker's user";
     reject(StatusCode::FORBIDDEN, message)
 }
 

@@ -138,7 +138,8 @@ async fn bind_server(config: ServeSection) -> (ModelServer, Arc<ModelGate>) {
         LoadedModel { descriptor, predictor, sha256: "00".into(), gpu: None, dialect: None };
 
     let listen = "127.0.0.1:0".parse().expect("an address");
-    let server = ModelServer::bind(ServerOptions { listen, config }, model).await.expect("bound");
+    let options = ServerOptions { listen, config, allows_other_users: false };
+    let server = ModelServer::bind(options, model).await.expect("bound");
     (server, gate)
 }
 
@@ -673,4 +674,29 @@ async fn text_is_streamed_and_running_requests_finish_at_shutdown() {
     server.gate.set_closed(false);
     assert_eq!(in_flight.await.expect("no panic").0, 200);
     server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn another_unix_user_is_refused() {
+    use std::os::unix::process::CommandExt;
+
+    const NOBODY: u32 = 65_534;
+    if !nix::unistd::geteuid().is_root() {
+        eprintln!("skipped: only root can connect as another user");
+        return;
+    }
+    let server = start_server(ServeSection::default()).await;
+    assert_eq!(server.get("/ping").await.0, 200);
+
+    let port = server.url.rsplit(':').next().expect("a port");
+    let script = format!(
+        r"exec 3<>/dev/tcp/127.0.0.1/{port}
+          printf 'GET /ping HTTP/1.1\r\nHost: localhost\r\n\r\n' >&3
+          head -n 1 <&3"
+    );
+    let mut command = std::process::Command::new("/bin/bash");
+    command.args(["-c", &script]).current_dir("/").uid(NOBODY);
+    let output = tokio::task::spawn_blocking(move || command.output()).await.expect("joined");
+    let output = output.expect("bash runs");
+    assert!(output.stdout.starts_with(b"HTTP/1.1 403"), "{output:?}");
 }

@@ -334,7 +334,11 @@ async fn predict_with_local_server(
     serve_config.body_max.0 = MAX_INPUT_BYTES;
     // The queue size also limits the data that one container passes to the next.
     serve_config.queue_bytes.0 = serve_config.queue_bytes.0.max(16 * MAX_INPUT_BYTES);
-    let options = ServerOptions { listen: (Ipv4Addr::LOCALHOST, 0).into(), config: serve_config };
+    let options = ServerOptions {
+        listen: (Ipv4Addr::LOCALHOST, 0).into(),
+        config: serve_config,
+        allows_other_users: false,
+    };
 
     let prediction = async {
         let (server, _files) =

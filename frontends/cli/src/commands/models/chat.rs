@@ -199,7 +199,8 @@ impl<'a> ChatServer<'a> {
         }
 
         let listen = (Ipv4Addr::LOCALHOST, 0).into();
-        let options = ServerOptions { listen, config: load_config(global)?.serve };
+        let options =
+            ServerOptions { listen, config: load_config(global)?.serve, allows_other_users: false };
         let model = locate_model(global, name).await?;
         let never_cancelled = CancellationToken::new();
         let module = model.info.program.as_ref().and_then(|it| it.module());

@@ -34,7 +34,8 @@ pub async fn serve(global: &GlobalArgs, args: &ServeArgs) -> Result<()> {
 
     let mut signals = Signals::new()?;
     let shutdown = CancellationToken::new();
-    let options = ServerOptions { listen, config: config.serve };
+    let options =
+        ServerOptions { listen, config: config.serve, allows_other_users: args.allow_other_users };
     let mut model = locate_model(global, &args.model).await?;
     select_engine(&mut model, args)?;
     let on_gpu = args.gpu || args.gpus.is_some();
