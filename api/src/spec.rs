@@ -56,6 +56,15 @@ impl WorkloadSpec {
         }
     }
 
+    /// Returns the URI of each data channel.
+    pub fn channel_uris(&self) -> BTreeMap<String, String> {
+        match self {
+            Self::Job(job) => job.channel_uris(),
+            Self::Command(command) => command.channels.clone(),
+            Self::Replicas(_) => BTreeMap::new(),
+        }
+    }
+
     /// Returns the provenance recorded by the submitting client.
     pub fn origin(&self) -> Option<&Origin> {
         match self {

@@ -325,7 +325,7 @@ impl Coordinator {
             archiver,
             is_active,
             flight_logs: Arc::clone(&flight_logs),
-            handlers,
+            handlers: handlers.clone(),
             http: HttpUrl::default(),
         };
         let mut leader_loop = LeaderLoop {
@@ -393,6 +393,7 @@ impl Coordinator {
             index,
             gc: gc.clone(),
             validate: validate_job,
+            handlers,
             leaderships: leaderships.clone(),
             peers,
             logs: LogSources { store, window: Arc::default(), raft: raft.clone() },

@@ -15,14 +15,16 @@ use api::config::{ClusterConfig, StoreSection};
 use api::protocol::offload::{OffloadOutcome, OffloadedTask, TaskError};
 use api::protocol::tenant::{AccessScope, Tenant};
 use api::units::ByteSize;
+use coordinator_core::Records;
 use coordinator_core::kinds::task::TaskType;
 use coordinator_core::kinds::team::SET_ASIDE_TASK;
 use coordinator_core::kinds::transform::CAPTURE_TASK;
 use coordinator_core::kinds::trigger::{DELIVER_TASK, SCAN_TASK};
 use coordinator_core::kinds::tuning::{PROPOSE_TASK, ProposalRequest};
+use coordinator_core::permissions::check_address;
 use futures::future::{BoxFuture, LocalBoxFuture};
 use serde_json::Value;
-use store::confined::Confinement;
+use store::confined::{AccessCheck, Confinement};
 use store::{SigningKeys, StoreError};
 
 type Handler =
@@ -118,6 +120,15 @@ impl TaskHandlers {
     /// Returns what a project's tasks may access on this host. Does blocking I/O.
     pub(crate) fn access_scope(&self, tenant: &Tenant) -> AccessScope {
         store::access_scope::for_project(tenant, &self.store_uri, &self.secret_paths)
+    }
+
+    /// Returns the restrictions under which this process reads a project's data.
+    pub(crate) fn confinement(&self, records: Arc<Records>, scope: AccessScope) -> Confinement {
+        let project = scope.project.clone();
+        let access_check: AccessCheck = Box::new(move |uri| {
+            check_address(&records, &project, uri).map_err(|error| error.to_string())
+        });
+        Confinement { scope, store_uri: self.store_uri.clone(), access_check: Some(access_check) }
     }
 
     /// Runs a task in this process, on its own thread. `confinement` is `None` if roles are

@@ -47,6 +47,7 @@ pub use blocking::{run_off_runtime, run_off_runtime_confined};
 pub use buckets::BucketBackend;
 pub use channels::bucket::{BucketObject, BucketReader, FolderEntry, FolderListing};
 pub use channels::cache::MOUNTS_FOLDER;
+pub use channels::changes::{DataChanges, find_data_changes};
 pub use channels::digest::{digest_channel, digest_content};
 pub use channels::download::DownloadProgress;
 pub use channels::file_list::ChannelFile;

@@ -94,6 +94,47 @@ fn a_command_resumes_on_changed_data_only_on_request() {
 }
 
 #[test]
+fn a_command_is_adopted_on_changed_data_only_on_request() {
+    let folder = &*new_scratch_dir();
+    let code_dir = write_script(folder);
+    let data_file = folder.join("rows.txt");
+    fs::write(&data_file, "1").expect("written");
+    let (first_cluster, dir) = start_cluster(folder, "first", "");
+    let line = format!("run --name count --data train={} -- sh count.sh", data_file.display());
+    run_in(&code_dir, &dir, &line).expect_code(1);
+    first_cluster.stop();
+
+    fs::write(&data_file, "2").expect("written");
+    let (_second_cluster, dir) = start_cluster(folder, "second", "");
+    let refusal = run_in(&code_dir, &dir, "resume count").expect_code(EXIT_CONFLICT);
+    assert_output_contains(&refusal, "have changed");
+    let resumed_run = run_in(&code_dir, &dir, "resume count --attach --allow-changed-data");
+    assert_output_contains(&resumed_run.expect_code(1), "start 2");
+}
+
+#[test]
+fn a_run_with_a_damaged_checkpoint_page_is_adopted_only_on_request() {
+    let folder = &*new_scratch_dir();
+    let job = write_small_job(folder, "");
+    let (first_cluster, dir) = start_cluster(folder, "first", "");
+    let line = format!("submit {} --follow --set stop.max_steps=1", job.display());
+    invoke_cli_ok(&dir, &line);
+    first_cluster.stop();
+
+    let files = list_files_under(&folder.join("store/runs"));
+    let path = files.iter().find(|path| path.ends_with("run.json")).expect("a description");
+    let mut description = read_json(path);
+    description["last_checkpoint_page"] = "missing".into();
+    fs::write(path, description.to_string()).expect("written");
+
+    let (_second_cluster, dir) = start_cluster(folder, "second", "");
+    let line = "--json resume small --follow --set stop.max_steps=2";
+    let refusal = invoke_cli_line(&dir, line).expect_code(EXIT_CONFLICT);
+    assert_output_contains(&refusal, "--allow-lost-checkpoints");
+    assert_eq!(first_step(&invoke_cli_ok(&dir, &format!("{line} --allow-lost-checkpoints"))), 2);
+}
+
+#[test]
 fn a_command_continues_on_new_clusters_with_its_code_and_files() {
     let folder = &*new_scratch_dir();
     let code_dir = write_script(folder);

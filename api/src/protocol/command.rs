@@ -75,6 +75,9 @@ pub enum Command {
         /// The job with new settings. Required to continue a job that has succeeded.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         spec: Option<WorkloadSpec>,
+        /// Whether a command workload may continue on other data than it last ran with.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        allow_changed_data: bool,
     },
     /// Lists the runs that other clusters have left in the object store. Returns
     /// [`StoredRuns`](super::stored::StoredRuns).

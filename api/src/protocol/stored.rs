@@ -117,6 +117,26 @@ pub struct AdoptRequest {
     pub id: Name,
     /// The spec with which the run continues, including its secrets.
     pub spec: WorkloadSpec,
+    /// Whether a command workload may continue on other data than it last ran with.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub allow_changed_data: bool,
+    /// Whether to go without older checkpoints whose list is damaged or missing.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub allow_lost_checkpoints: bool,
+}
+
+impl AdoptRequest {
+    /// Builds a request to continue `run` with `spec`, unless its data or checkpoints are in doubt.
+    pub fn new(token: String, run: &StoredRun, spec: WorkloadSpec) -> Self {
+        Self {
+            token,
+            name: run.name.clone(),
+            id: run.id.clone(),
+            spec,
+            allow_changed_data: false,
+            allow_lost_checkpoints: false,
+        }
+    }
 }
 
 /// The progress of an adoption.

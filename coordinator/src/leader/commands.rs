@@ -34,7 +34,7 @@ use crate::leader::gc::GarbageCollector;
 use crate::leader::leadership::LeaderHandle;
 use crate::leader::shared_store::adoption::RunAdoption;
 use crate::leader::shared_store::{ownership, search};
-use crate::leader::{cost, hub_tokens};
+use crate::leader::{changed_data, cost, hub_tokens};
 use crate::profile::query_profile;
 use crate::raft_node::RaftHandle;
 use crate::rpc::authenticator::{Authenticator, MAX_USER_CHARS};
@@ -43,6 +43,7 @@ use crate::rpc::renewal::SecretRotation;
 use crate::rpc::reply::{find_key, find_workload, to_json, to_listed_record, to_versioned_record};
 use crate::rpc::short_names::shorten_names;
 use crate::rpc::status::rejection_status;
+use crate::task_handlers::TaskHandlers;
 
 /// Maximum length of a client's request id.
 const MAX_REQUEST_ID_LEN: usize = 64;
@@ -60,6 +61,7 @@ pub(crate) struct CommandExecutor {
     pub(crate) audit_log: AuditLog,
     pub(crate) audit_recorder: AuditRecorder,
     pub(crate) store: StoreSection,
+    pub(crate) handlers: TaskHandlers,
     pub(crate) peers: Arc<PeerClients>,
     pub(crate) token_file: std::path::PathBuf,
 }
@@ -130,7 +132,8 @@ impl CommandExecutor {
                 (self.validate_job)(job).map_err(Status::invalid_argument)?;
             }
             Command::Resume { .. } => {
-                self.check_run_folder_owned(&records, &resolved_command).await?
+                self.check_run_folder_owned(&records, &resolved_command).await?;
+                self.check_data_unchanged(&records, &resolved_command).await?;
             }
             Command::Apply(apply) if apply.kind == Project::NAME => {
                 self.check_project_name(&records, apply.name.as_str()).await?;
@@ -154,6 +157,7 @@ impl CommandExecutor {
                 }
                 let adoption = RunAdoption {
                     store: self.flight_logs.store.clone(),
+                    store_config: self.store.clone(),
                     records,
                     leadership,
                     caller: permissions.caller,
@@ -406,6 +410,27 @@ impl CommandExecutor {
             )));
         }
         Ok(())
+    }
+
+    /// Rejects resuming a command workload on changed data, unless the request allows it.
+    async fn check_data_unchanged(
+        &self,
+        records: &Arc<Records>,
+        command: &Command,
+    ) -> Result<(), Status> {
+        let Command::Resume { name, spec, allow_changed_data: false } = command else {
+            return Ok(());
+        };
+        // The leader's queue reports an unknown name.
+        let Ok(workload) = find_job(records, name) else { return Ok(()) };
+        let check = changed_data::check_workload(
+            Arc::clone(records),
+            self.handlers.clone(),
+            self.store.clone(),
+            workload,
+            spec.clone(),
+        );
+        Box::pin(check).await
     }
 
     /// Checks that a project has no records. Only the index knows which archived records belong to

@@ -3,6 +3,7 @@
 
 pub(crate) mod adopt;
 pub(crate) mod attempts;
+mod changed_data;
 pub(crate) mod commands;
 pub(crate) mod cost;
 pub(crate) mod epoch;

@@ -15,13 +15,12 @@ use api::records::Workload;
 use api::spec::WorkloadSpec;
 use api::tracking::KIND_RUN;
 use coordinator_core::kinds::publish::PUBLISH_TASK;
-use coordinator_core::permissions::{REJECT_TASK, check_address};
+use coordinator_core::permissions::REJECT_TASK;
 use coordinator_core::{
     BackgroundTask, EligibleWorkers, LeaderInput, RecordKey, SessionId, TaskAttempt, TaskPlacement,
     TaskWeight,
 };
 use serde_json::Value;
-use store::confined::{AccessCheck, Confinement};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::{Instant, sleep};
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
@@ -252,18 +251,8 @@ impl RunningTask {
     }
 
     async fn run_in_process(&self) -> OffloadOutcome {
-        let confinement = self.access_scope().await.map(|access_scope| {
-            let records = self.raft.records();
-            let project = access_scope.project.clone();
-            let access_check: AccessCheck = Box::new(move |uri| {
-                check_address(&records, &project, uri).map_err(|error| error.to_string())
-            });
-            Confinement {
-                scope: access_scope,
-                store_uri: self.handlers.store_uri.clone(),
-                access_check: Some(access_check),
-            }
-        });
+        let scope = self.access_scope().await;
+        let confinement = scope.map(|scope| self.handlers.confinement(self.raft.records(), scope));
 
         let handlers = Arc::clone(&self.handlers);
         let BackgroundTask { work_type, input, .. } = self.task.clone();

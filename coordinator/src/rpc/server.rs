@@ -48,6 +48,7 @@ use crate::rpc::identity::WorkerClaim;
 use crate::rpc::peers::PeerClients;
 use crate::rpc::session::SessionService;
 use crate::rpc::token::{TokenCheck, missing_certificate_error};
+use crate::task_handlers::TaskHandlers;
 
 /// Each worker, peer coordinator and running command needs one connection.
 const MAX_CONNECTIONS: usize = 16_384;
@@ -63,6 +64,7 @@ pub(crate) struct GrpcServices {
     pub(crate) cluster_id: String,
     pub(crate) token_check: TokenCheck,
     pub(crate) validate: JobValidator,
+    pub(crate) handlers: TaskHandlers,
     pub(crate) audit: api::audit::AuditSink,
     pub(crate) audit_log: AuditLog,
     pub(crate) audit_recorder: AuditRecorder,
@@ -127,6 +129,7 @@ impl GrpcServices {
                 gc: self.gc,
                 flight_logs: self.flight_logs,
                 validate_job: self.validate,
+                handlers: self.handlers,
                 audit_log: self.audit_log,
                 audit_recorder: self.audit_recorder,
                 store: config.store_section(),

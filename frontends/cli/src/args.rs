@@ -195,6 +195,9 @@ pub struct ResumeArgs {
     /// For a command: continue although its data have changed.
     #[arg(long)]
     pub allow_changed_data: bool,
+    /// For a run from another cluster: continue without its oldest checkpoints if their list is damaged.
+    #[arg(long)]
+    pub allow_lost_checkpoints: bool,
     /// Run the job on this machine without a cluster. Needs --dir with the folder of its first run, or --config with its store.
     #[arg(long)]
     pub local: bool,

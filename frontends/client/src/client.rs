@@ -264,7 +264,21 @@ impl ClusterClient {
         name: impl AsRef<str>,
         spec: Option<WorkloadSpec>,
     ) -> Result<Workload<IgnoredAny>> {
-        self.execute_change(&Command::Resume { name: name.as_ref().to_owned(), spec }).await
+        self.resume_with_data_choice(name, spec, false).await
+    }
+
+    /// Like [`Self::resume`], but can let a command continue although its data have changed.
+    ///
+    /// # Errors
+    /// As for `resume`.
+    pub async fn resume_with_data_choice(
+        &self,
+        name: impl AsRef<str>,
+        spec: Option<WorkloadSpec>,
+        allow_changed_data: bool,
+    ) -> Result<Workload<IgnoredAny>> {
+        let name = name.as_ref().to_owned();
+        self.execute_change(&Command::Resume { name, spec, allow_changed_data }).await
     }
 
     /// Deletes a job, an endpoint or a command that has ended, with everything that belongs to it,

@@ -5,6 +5,7 @@ pub(crate) mod augmented_manifest;
 mod block_cache;
 pub(crate) mod bucket;
 pub(crate) mod cache;
+pub(crate) mod changes;
 mod concurrency;
 pub(crate) mod digest;
 pub(crate) mod download;

@@ -164,7 +164,7 @@ impl Leader {
                     DesiredState::Stopped,
                 ),
             Command::Stop { kind, name } => self.stop_by_name(draft, records, &kind, &name),
-            Command::Resume { name, spec } => self.resume(draft, records, &name, spec),
+            Command::Resume { name, spec, .. } => self.resume(draft, records, &name, spec),
             Command::QueueAdopted { run } => self.queue_adopted(draft, records, &origin, *run),
             Command::Delete { kind, name, when_unused } => {
                 if !when_unused {

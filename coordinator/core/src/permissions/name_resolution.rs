@@ -287,7 +287,7 @@ impl Permissions {
             Command::Profile { job, .. } => {
                 self.replace_name_with_id(records, &[KIND_JOB, KIND_COMMAND], job)?
             }
-            Command::Resume { name, spec } => {
+            Command::Resume { name, spec, .. } => {
                 self.replace_name_with_id(records, &[KIND_JOB, KIND_COMMAND], name)?;
                 if let Some(spec) = spec
                     && let Some(key) = names::locate_record(records, spec.kind(), name)

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use api::caller::Caller;
+use api::config::StoreSection;
 use api::protocol::command::Command;
 use api::protocol::events::CheckpointInfo;
 use api::protocol::stored::{ADOPTED_FROM_TAG, AdoptProgress, AdoptRequest, StoredRun};
@@ -23,12 +24,14 @@ use tracing::warn;
 
 use super::adoption_claims::AdoptionClaim;
 use super::progress::ProgressSender;
-use super::search;
+use super::{checkpoint_pages, search};
+use crate::leader::changed_data;
 use crate::leader::leadership::LeaderHandle;
 
 /// One request to adopt a run, with the handles needed to execute it.
 pub(crate) struct RunAdoption {
     pub(crate) store: Store,
+    pub(crate) store_config: StoreSection,
     pub(crate) records: Arc<Records>,
     pub(crate) leadership: LeaderHandle,
     pub(crate) caller: Caller,
@@ -58,9 +61,7 @@ impl RunAdoption {
     async fn run(&self, progress: &ProgressSender) -> Result<AdoptProgress, Status> {
         let store_base = StoreBase::from_records(&self.records)
             .ok_or_else(|| self.cannot_resume_error("the cluster is stopped"))?;
-        let key = keys::run_description(&self.request.name, &self.request.id);
-        let original = search::read_description(&self.store, &key, &store_base.uri).await;
-        let original = original.map_err(|error| self.cannot_resume_error(error))?;
+        let original = self.read_original(&store_base).await?;
 
         if let Some(id) = self.id_adopted_by_previous_leader() {
             let step = original.step();
@@ -68,6 +69,7 @@ impl RunAdoption {
             return Ok(AdoptProgress::Done { id, generation, step, warnings: Vec::new() });
         }
         self.check_spec(&original)?;
+        self.check_data(&original).await?;
 
         // The marker identifies this cluster. Another cluster may still be running the original.
         if !original.state.is_terminal() && original.cluster != store_base.marker {
@@ -90,6 +92,46 @@ impl RunAdoption {
             warn!(%error, "cannot clean up after the adoption as `{id}`; the next leader will");
         }
         result
+    }
+
+    /// Reads the run's description with all of its checkpoints.
+    async fn read_original(&self, store_base: &StoreBase) -> Result<StoredRun, Status> {
+        let key = keys::run_description(&self.request.name, &self.request.id);
+        let description = search::read_without_pages(&self.store, &key, &store_base.uri).await;
+        let (mut run, last_page) = description.map_err(|error| self.cannot_resume_error(error))?;
+
+        let folder = checkpoint_pages::folder(&run);
+        match checkpoint_pages::read_into(&self.store, &folder, last_page, &mut run.checkpoints)
+            .await
+        {
+            Ok(()) => {}
+            Err(error @ (StoreError::Corrupt { .. } | StoreError::NotFound { .. })) => {
+                if !self.request.allow_lost_checkpoints {
+                    return Err(self.cannot_resume_error(format!(
+                        "the list of its oldest checkpoints is unreadable: {error}; restore that \
+                         file, or use `cluster resume` with --allow-lost-checkpoints"
+                    )));
+                }
+            }
+            Err(error) => return Err(self.cannot_resume_error(error)),
+        }
+        run.checkpoints.sort_by_key(|checkpoint| checkpoint.step);
+        Ok(run)
+    }
+
+    /// Fails if a command would continue on changed data. Only administrators adopt runs, so the
+    /// data are read without a project's restrictions.
+    async fn check_data(&self, original: &StoredRun) -> Result<(), Status> {
+        if self.request.allow_changed_data || !matches!(original.spec, WorkloadSpec::Command(_)) {
+            return Ok(());
+        }
+        let changes = store::find_data_changes(
+            &original.spec,
+            &original.datasets,
+            &self.request.spec,
+            &self.store_config,
+        );
+        changed_data::require_unchanged(&self.request.name, changes.await)
     }
 
     /// Takes the next claim on the run, unless an earlier adoption is still copying or training it.
@@ -131,8 +173,8 @@ impl RunAdoption {
         }
 
         let key = keys::run_description(&self.request.name, &claim.copy_id);
-        let copy = match search::read_description(&self.store, &key, &store_base.uri).await {
-            Ok(copy) => copy,
+        let copy = match search::read_without_pages(&self.store, &key, &store_base.uri).await {
+            Ok((copy, _)) => copy,
             Err(error) if error.is_not_found() => return Ok(()),
             Err(error) => return Err(self.cannot_resume_error(error)),
         };

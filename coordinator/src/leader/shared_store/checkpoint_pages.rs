@@ -9,7 +9,6 @@ use api::protocol::stored::StoredRun;
 use coordinator_core::stored_run;
 use serde::{Deserialize, Serialize};
 use store::{Store, StoreError, keys, with_retries};
-use tracing::warn;
 
 /// The field of a description that has the hash of its last page.
 pub(super) const LAST_PAGE_FIELD: &str = "last_checkpoint_page";
@@ -87,8 +86,8 @@ pub(super) async fn write_missing(
     Ok(())
 }
 
-/// Adds the checkpoints of all pages to `checkpoints`. A damaged page hides the older ones, but
-/// must not keep the run from resuming.
+/// Adds the checkpoints of all pages to `checkpoints`, newest page first. If a page is damaged,
+/// fails after adding the newer ones.
 pub(super) async fn read_into(
     store: &Store,
     folder: &str,
@@ -97,18 +96,10 @@ pub(super) async fn read_into(
 ) -> Result<(), StoreError> {
     let mut next_hash = last_hash;
     while let Some(hash) = next_hash.take() {
-        match read_page(store, folder, &hash).await {
-            Ok(page) => {
-                checkpoints.extend(page.checkpoints);
-                next_hash = page.previous_hash;
-            }
-            Err(error @ (StoreError::Corrupt { .. } | StoreError::NotFound { .. })) => {
-                warn!(%error, "the run's oldest checkpoints are unknown");
-            }
-            Err(error) => return Err(error),
-        }
+        let page = read_page(store, folder, &hash).await?;
+        checkpoints.extend(page.checkpoints);
+        next_hash = page.previous_hash;
     }
-    checkpoints.sort_by_key(|checkpoint| checkpoint.step);
     Ok(())
 }
 
@@ -171,6 +162,7 @@ mod tests {
             write_missing(&store, "pages", &pages).await.expect("written");
             let last_hash = pages.last().map(|page| page.hash.clone());
             read_into(&store, "pages", last_hash, &mut listed).await.expect("read");
+            listed.sort_by_key(|it| it.step);
             assert_eq!(listed, kept);
         }
         assert_eq!(store.list("pages").await.expect("listed").len(), 3);

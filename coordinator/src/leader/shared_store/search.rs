@@ -15,7 +15,7 @@ use futures::future::join_all;
 use serde_json::Value;
 use store::{Store, StoreError, keys, ownership, with_retries};
 
-use super::checkpoint_pages::{self, LAST_PAGE_FIELD};
+use super::checkpoint_pages::LAST_PAGE_FIELD;
 use super::descriptions::RUN_KINDS;
 use crate::leader::attempts::{StoreRequestError, with_timeout};
 
@@ -104,21 +104,9 @@ async fn unrecorded_run_keys(
     store::run_off_runtime(select).await
 }
 
-/// Reads a run description with all of the run's checkpoints.
-pub(crate) async fn read_description(
-    store: &Store,
-    key: &str,
-    store_uri: &str,
-) -> Result<StoredRun, StoreError> {
-    let (mut run, last_page_hash) = read_without_pages(store, key, store_uri).await?;
-    let folder = checkpoint_pages::folder(&run);
-    checkpoint_pages::read_into(store, &folder, last_page_hash, &mut run.checkpoints).await?;
-    Ok(run)
-}
-
 /// Reads a run description, and the hash of its last page of older checkpoints. If the store has
 /// since been copied to `store_uri`, rewrites the URIs in the description.
-async fn read_without_pages(
+pub(super) async fn read_without_pages(
     store: &Store,
     key: &str,
     store_uri: &str,

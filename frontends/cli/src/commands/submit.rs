@@ -176,7 +176,7 @@ pub async fn resume(global: &GlobalArgs, args: &ResumeArgs) -> Result<()> {
         return follow_adopted(global, &access, &client, args, &adopted_run).await;
     }
     if args.attach {
-        return attach(global, &client, name).await;
+        return attach(global, &client, name, args.allow_changed_data).await;
     }
 
     if let Some(job) =
@@ -194,7 +194,9 @@ pub async fn resume(global: &GlobalArgs, args: &ResumeArgs) -> Result<()> {
             print_queued_again(global, name);
             return Ok(());
         }
-        None => resume_with_overrides(&client, name, &args.overrides).await?,
+        None => {
+            resume_with_overrides(&client, name, &args.overrides, args.allow_changed_data).await?
+        }
     };
     report_resumed(global, &access, &client, name, &id, args.follow).await
 }
@@ -271,7 +273,12 @@ fn print_queued_again(global: &GlobalArgs, name: &str) {
 }
 
 /// Resumes a command if necessary, then follows its output as `cluster run` does.
-async fn attach(global: &GlobalArgs, client: &ClusterClient, name: &str) -> Result<()> {
+async fn attach(
+    global: &GlobalArgs,
+    client: &ClusterClient,
+    name: &str,
+    allow_changed_data: bool,
+) -> Result<()> {
     let mut signals = Signals::new()?;
     let record = jobs::find_workload(client, name, |workload| {
         matches!(workload.spec, api::WorkloadSpec::Command(_))
@@ -282,7 +289,7 @@ async fn attach(global: &GlobalArgs, client: &ClusterClient, name: &str) -> Resu
             .with_hint("--follow shows the progress of a job")
     })?;
 
-    resume_unless_done(client, &format!("@{}", record.id), &[]).await?;
+    resume_unless_done(client, &format!("@{}", record.id), &[], allow_changed_data).await?;
     let final_status =
         run::follow_output(global, client, &submitted_command, &mut signals, false).await?;
     run::report_outcome(global, &record.name, None, final_status)
@@ -344,7 +351,8 @@ async fn run_local(
                         }
                     }
                     if adopted_run.is_none() {
-                        resume_unless_done(&client, &name, overrides).await?;
+                        resume_unless_done(&client, &name, overrides, args.allow_changed_data)
+                            .await?;
                     }
                     if let Some(submitted_command) = run::SubmittedCommand::from_restarted(&record)
                     {
@@ -422,6 +430,7 @@ async fn resume_unless_done(
     client: &ClusterClient,
     name: &str,
     overrides: &[String],
+    allow_changed_data: bool,
 ) -> Result<()> {
     let fetch_phase =
         async || Ok::<_, CliError>(jobs::find_workload(client, name, |_| true).await?.status.phase);
@@ -437,7 +446,7 @@ async fn resume_unless_done(
 
     let current_phase = announce_if_slow("the job to stop", wait_for_stop).await?;
     if !overrides.is_empty() || current_phase.is_terminal() && current_phase != Phase::Succeeded {
-        resume_with_overrides(client, name, overrides).await?;
+        resume_with_overrides(client, name, overrides, allow_changed_data).await?;
     }
     Ok(())
 }
@@ -447,8 +456,10 @@ async fn resume_with_overrides(
     client: &ClusterClient,
     name: &str,
     overrides: &[String],
+    allow_changed_data: bool,
 ) -> Result<api::Name> {
-    match client.resume(name, spec_with_overrides(client, name, overrides).await?).await {
+    let spec = spec_with_overrides(client, name, overrides).await?;
+    match client.resume_with_data_choice(name, spec, allow_changed_data).await {
         Err(error @ client::ClientError::NotFound(_)) => Err(CliError::from(error)
             .with_hint("`cluster store runs` lists the runs of other clusters")),
         result => Ok(result?.id),

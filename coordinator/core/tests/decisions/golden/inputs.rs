@@ -82,7 +82,11 @@ impl ScriptRunner {
             }),
             "resume" => {
                 let new_spec = (!args.options.is_empty()).then(|| job_spec(args).into());
-                LeaderInput::from(Command::Resume { name: args.arg(1).into(), spec: new_spec })
+                LeaderInput::from(Command::Resume {
+                    name: args.arg(1).into(),
+                    spec: new_spec,
+                    allow_changed_data: false,
+                })
             }
             "deploy" => {
                 let edit = serde_json::json!({ "edit": { "deploy": {

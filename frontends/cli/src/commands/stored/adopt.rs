@@ -27,16 +27,14 @@ pub struct LaunchedRun {
     pub is_resumed: bool,
 }
 
-/// Continues a stored run with `spec`.
+/// Continues a stored run.
 pub async fn adopt_run(
     client: &ClusterClient,
     run: &StoredRun,
-    spec: WorkloadSpec,
+    request: AdoptRequest,
 ) -> Result<LaunchedRun> {
-    check_secrets(run, &spec)?;
-    let kind = spec.kind();
-    let request =
-        AdoptRequest { token: store::nonce(), name: run.name.clone(), id: run.id.clone(), spec };
+    check_secrets(run, &request.spec)?;
+    let kind = request.spec.kind();
     let command = Command::Adopt(Box::new(request));
 
     let name = &run.name;

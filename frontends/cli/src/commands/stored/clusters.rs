@@ -281,7 +281,7 @@ impl OwnedObjects {
     /// Returns the URI of a run's base model or data, if it is among the objects.
     fn find_input(&self, spec: &WorkloadSpec, store_uri: &str) -> Option<String> {
         let store_prefix = format!("{}/", store_uri.trim_end_matches('/'));
-        super::data::channel_uris(spec)
+        spec.channel_uris()
             .into_values()
             .find(|uri| uri.strip_prefix(&store_prefix).is_some_and(|key| self.contains(key)))
     }

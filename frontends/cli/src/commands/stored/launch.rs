@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use api::protocol::events::ModelArtifact;
-use api::protocol::stored::{RunFilter, StoredRun};
+use api::protocol::stored::{AdoptRequest, RunFilter, StoredRun};
 use api::records::{Phase, Workload};
 use api::tracking::Dataset;
 use api::{ExitClass, Generation, JobSpec, Name, WorkloadSpec};
@@ -199,7 +199,12 @@ impl Launcher<'_> {
             self.print_earlier_result(&spec, &run.id, run.model.as_ref()).await?;
             return Ok(None);
         }
-        adopt_run(self.client, run, spec).await.map(Some)
+        // The data were compared above, together with the settings.
+        let request = AdoptRequest {
+            allow_changed_data: true,
+            ..AdoptRequest::new(store::nonce(), run, spec)
+        };
+        adopt_run(self.client, run, request).await.map(Some)
     }
 
     async fn continue_in_this_cluster(
@@ -236,7 +241,8 @@ impl Launcher<'_> {
             }
             Phase::Stopped | Phase::Failed => {
                 let changed_spec = (!is_same_job(&record.spec, &spec)).then(|| spec.clone());
-                self.client.resume(&id, changed_spec).await?;
+                // `check_unchanged` has compared the data.
+                self.client.resume_with_data_choice(&id, changed_spec, true).await?;
                 record = self.client.workload(spec.kind(), &id).await?;
                 generation
             }

@@ -60,7 +60,7 @@ fn format_row(dataset: &DatasetUsage) -> Vec<String> {
 async fn check_unused(client: &ClusterClient, dataset: &DatasetUsage) -> Result<()> {
     let jobs: Vec<Workload<WorkloadSpec>> = client.records(KIND_JOB, Vec::new()).await?;
     for job in jobs.iter().filter(|job| !job.status.phase.is_terminal()) {
-        let uris = super::data::channel_uris(&job.spec);
+        let uris = job.spec.channel_uris();
         if uris.values().any(|uri| uri.trim_end_matches('/') == dataset.uri) {
             let message = format!("`{}` uses these data: let it finish, or stop it first", job.id);
             return Err(CliError::new(ExitClass::Conflict, message));

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use api::job::RankCount;
-use api::protocol::stored::{RunFilter, StoredRun};
+use api::protocol::stored::{AdoptRequest, RunFilter, StoredRun};
 use api::records::{DEFAULT_PROJECT, JobStatus, KIND_JOB, Phase};
 use api::spec::command::{BINARY_COPY_VARIABLE, CommandSpec, KIND_COMMAND};
 use api::{ExitClass, WorkloadSpec};
@@ -15,7 +15,7 @@ use super::adopt::{LaunchedRun, adopt_run};
 use super::{data, lookup};
 use crate::args::{GlobalArgs, ResumeArgs};
 use crate::commands::job_file::apply_resume_overrides;
-use crate::commands::{binary, label, run, source, transform};
+use crate::commands::{binary, run, source};
 use crate::context::{ClusterAccess, cluster_dir};
 use crate::error::{CliError, Result};
 use crate::output;
@@ -42,7 +42,6 @@ pub async fn resume_from_store(
             );
         }
         check_no_further_copy(client, &args.name).await?;
-        Box::pin(check_own_command_data(access, client, args)).await?;
         return Ok(None);
     }
 
@@ -75,60 +74,20 @@ pub async fn resume_from_store(
         spec => spec.clone(),
     };
 
-    let changes =
-        data::describe_changes(&run.spec, &run.datasets, &spec, &access.store_config()?).await;
-    // A job's ranks reject changed training data themselves.
-    if matches!(spec, WorkloadSpec::Command(_)) && !args.allow_changed_data {
-        refuse_changed_data(&args.name, &changes)?;
+    // A job's ranks reject changed training data themselves, and the leader checks a command's.
+    if matches!(spec, WorkloadSpec::Job(_)) {
+        let store_config = access.store_config()?;
+        for change in data::describe_changes(&run.spec, &run.datasets, &spec, &store_config).await {
+            eprintln!("warning: {}", output::sanitize(&change));
+        }
     }
-    for change in changes {
-        eprintln!("warning: {}", output::sanitize(&change));
-    }
-    adopt_run(client, &run, spec).await.map(Some)
-}
 
-/// Refuses to continue a command of this cluster on other data than it last ran with.
-async fn check_own_command_data(
-    access: &ClusterAccess,
-    client: &ClusterClient,
-    args: &ResumeArgs,
-) -> Result<()> {
-    let name = args.name.as_str();
-    // The leader resumes a job in preference to a command of the same name.
-    if args.allow_changed_data || (!args.attach && client.workload(KIND_JOB, name).await.is_ok()) {
-        return Ok(());
-    }
-    let record = match client.workload(KIND_COMMAND, name).await {
-        Ok(record) => record,
-        Err(error) if error.exit_class() == ExitClass::Unavailable => return Err(error.into()),
-        // Any other rejection surfaces when the record is resumed.
-        Err(_) => return Ok(()),
+    let request = AdoptRequest {
+        allow_changed_data: args.allow_changed_data,
+        allow_lost_checkpoints: args.allow_lost_checkpoints,
+        ..AdoptRequest::new(store::nonce(), &run, spec)
     };
-
-    let will_restart = matches!(record.status.phase, Phase::Stopped | Phase::Failed);
-    if !will_restart || data::channel_uris(&record.spec).is_empty() {
-        return Ok(());
-    }
-    // Transforms and labeling jobs are meant to resume after their input has been corrected.
-    if transform::find(client, name).await?.is_some()
-        || label::find_job(client, name).await?.is_some()
-    {
-        return Ok(());
-    }
-
-    let datasets = &record.status.tracking.datasets;
-    let changes =
-        data::describe_changes(&record.spec, datasets, &record.spec, &access.store_config()?).await;
-    refuse_changed_data(name, &changes)
-}
-
-fn refuse_changed_data(name: &str, changes: &[String]) -> Result<()> {
-    if changes.is_empty() {
-        return Ok(());
-    }
-    let message = format!("cannot resume `{name}`: {}", output::sanitize(&changes.join("; ")));
-    Err(CliError::new(ExitClass::Conflict, message)
-        .with_hint("restore the data, or add --allow-changed-data"))
+    adopt_run(client, &run, request).await.map(Some)
 }
 
 /// Returns `false` only if the leader reports "not found". A rejection, such as an ambiguous name,

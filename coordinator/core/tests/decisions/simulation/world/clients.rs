@@ -165,7 +165,7 @@ impl World {
             "stop" => Command::Stop { kind, name },
             "delete" => Command::Delete { kind, name, when_unused: self.rng.one_in(2) },
             "tag" => Command::Tag { kind, name, set: Default::default(), remove: Vec::new() },
-            "resume" => Command::Resume { name, spec: None },
+            "resume" => Command::Resume { name, spec: None, allow_changed_data: false },
             // The verb `again` reapplies the unchanged spec.
             _ => return self.update_spec(key, &json!({})),
         };

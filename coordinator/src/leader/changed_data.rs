@@ -1,0 +1,69 @@
+//! Refuses to resume a command workload on other data than it last ran with. A job needs no such
+//! check, because its ranks compare their data with the checkpoint.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use api::config::StoreSection;
+use api::records::{Phase, Workload};
+use api::spec::transform::KIND_TRANSFORM;
+use api::{Name, WorkloadSpec};
+use coordinator_core::kinds::labeling::KIND_LABELING;
+use coordinator_core::{Records, tenant};
+use store::DataChanges;
+use tonic::Status;
+
+use crate::task_handlers::TaskHandlers;
+
+/// Slightly shorter than the client's own timeout.
+const COMPARISON_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// Checks the data with which a workload of this cluster would resume. Reads them with the
+/// permissions of its project.
+pub(super) async fn check_workload(
+    records: Arc<Records>,
+    handlers: TaskHandlers,
+    store_config: StoreSection,
+    workload: Workload<WorkloadSpec>,
+    new_spec: Option<WorkloadSpec>,
+) -> Result<(), Status> {
+    let will_restart = matches!(workload.status.phase, Phase::Stopped | Phase::Failed);
+    // Transforms and labeling jobs are meant to resume after their input has been corrected.
+    let parent_kind = workload.parent.as_ref().map(|parent| parent.kind.as_str());
+    let expects_corrections = matches!(parent_kind, Some(KIND_TRANSFORM | KIND_LABELING));
+    if !matches!(workload.spec, WorkloadSpec::Command(_)) || !will_restart || expects_corrections {
+        return Ok(());
+    }
+
+    let name = workload.name.clone();
+    let tenant = tenant::for_workload(&records, &workload.id, String::new);
+    let confinement = store::run_off_runtime(move || async move {
+        tenant.map(|tenant| Arc::new(handlers.confinement(records, handlers.access_scope(&tenant))))
+    })
+    .await;
+    let comparison = store::run_off_runtime_confined(confinement, move || async move {
+        let new_spec = new_spec.as_ref().unwrap_or(&workload.spec);
+        let datasets = &workload.status.tracking.datasets;
+        store::find_data_changes(&workload.spec, datasets, new_spec, &store_config).await
+    });
+
+    let changes = tokio::time::timeout(COMPARISON_TIMEOUT, comparison).await.unwrap_or_else(|_| {
+        let seconds = COMPARISON_TIMEOUT.as_secs();
+        let problem = format!("cannot check within {seconds} s whether its data have changed");
+        DataChanges { unchecked: vec![problem], ..DataChanges::default() }
+    });
+    require_unchanged(&name, changes)
+}
+
+/// Fails unless every channel is known to be unchanged.
+pub(super) fn require_unchanged(name: &Name, changes: DataChanges) -> Result<(), Status> {
+    let problems = [changes.changed, changes.unchecked].concat();
+    if problems.is_empty() {
+        return Ok(());
+    }
+    Err(Status::failed_precondition(format!(
+        "cannot resume `{name}`: {}; restore the data where the coordinators can read them, or \
+         use `cluster resume` with --allow-changed-data",
+        problems.join("; ")
+    )))
+}
