@@ -269,7 +269,6 @@ impl CommandSpec {
         hang_min: TimeSpan::millis(0),
         stragglers: crate::job::StragglerPolicy::Tell,
         straggler_min: TimeSpan::seconds(20),
-        join_behind_above: crate::retired::RetiredValue,
     };
 
     /// Creates a single-process command that runs directly on its host, with default settings.
