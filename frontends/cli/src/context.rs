@@ -109,14 +109,13 @@ pub fn read_config(path: &Path) -> Result<ClusterConfig> {
         api::offline::go_offline();
     }
     for setting in config.ignored_settings() {
-        crate::retired::warn_once(&setting.name, &format!("{}: {setting}", path.display()));
+        crate::ignored::warn_once(&setting.name, &format!("{}: {setting}", path.display()));
     }
     Ok(config)
 }
 
 /// Returns the configuration that `--config` names, or the defaults.
 pub fn load_config(global: &GlobalArgs) -> Result<ClusterConfig> {
-    crate::retired::warn_about_settings(global.config.as_deref(), &[]);
     match &global.config {
         Some(path) => read_config(path),
         None => Ok(ClusterConfig::default()),
