@@ -72,7 +72,7 @@ fn parse_workload(entry: &ListEntry) -> Result<Workload<WorkloadSpec>> {
 
 impl ListLayout for JobsLayout {
     fn to_json(&self, entry: &ListEntry) -> Result<Value> {
-        parse_workload(entry).map(|record| retired::workload_with_legacy_fields(&record))
+        parse_workload(entry).map(|record| serde_json::json!(record))
     }
 
     async fn print_table(
