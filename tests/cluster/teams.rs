@@ -220,7 +220,14 @@ fn roles_are_strict_by_default_and_come_on_with_the_first_member() {
         run_ok("user remove ann");
     }
 
+    // The leader refuses a first member whom the client lets through.
     run_ok("roles off");
+    run_ok("user add ann --without-roles");
+    let line = "user set ann --role default=member";
+    assert_output_contains(&run_expecting_code(dir, line, EXIT_CONFLICT), "cluster roles on");
+    run_ok(&format!("{line} --without-roles"));
+    run_ok("user remove ann");
+
     run_ok("user add bob --administrator");
     run_ok("user set bob --administrator=false");
     assert_roles_are(true);

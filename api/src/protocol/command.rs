@@ -309,6 +309,10 @@ pub struct ApplyRequest {
     /// How the record's list of ignored settings changes.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub ignored_settings: IgnoredSettingsChange,
+    /// For a user: whether they may become the first member while roles are off. Their jobs can
+    /// then read the cluster's token.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub without_roles: bool,
     /// The record's complete spec.
     pub spec: Value,
 }
@@ -322,6 +326,7 @@ impl ApplyRequest {
             expected: Precondition::Any,
             tags: BTreeMap::new(),
             ignored_settings: IgnoredSettingsChange::default(),
+            without_roles: false,
             spec,
         }
     }

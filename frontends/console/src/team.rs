@@ -26,10 +26,6 @@ use crate::session;
 /// the identity provider removes its owner, so its expiry is what ends that access.
 const MAX_KEY_LIFETIME: TimeSpan = TimeSpan::seconds(90 * 86_400);
 
-/// Refuses the first user who is not an administrator, while roles are off.
-const FIRST_MEMBER_ERROR: &str = "roles are off, so the jobs of a user who is not an \
-    administrator could read the cluster's token: an administrator must first run `cluster roles on`";
-
 pub(crate) async fn show_team(context: RequestContext) -> Result<Page> {
     render_page(&context, html! {}).await
 }
@@ -309,15 +305,6 @@ pub(crate) async fn set_user(context: RequestContext, form: Bytes) -> Result<Res
             role => {
                 let role = role.parse::<Role>().map_err(PageError::invalid)?;
                 spec.roles.insert(required_name(&form, "project")?.to_string(), role);
-            }
-        }
-
-        if !spec.is_administrator && !context.authorization.permissions().are_roles_on {
-            let users = context.client.all_records::<User>().await?;
-            if context.authorization.permissions().is_administrator
-                && users.iter().all(|user| user.spec.is_administrator)
-            {
-                return Err(PageError::invalid(FIRST_MEMBER_ERROR));
             }
         }
 

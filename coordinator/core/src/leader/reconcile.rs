@@ -167,7 +167,7 @@ impl Leader {
         &self,
         records: &Records,
         origin: &RecordOrigin,
-        ApplyRequest { kind, name, expected, tags, ignored_settings, spec }: ApplyRequest,
+        ApplyRequest { kind, name, expected, tags, ignored_settings, spec, .. }: ApplyRequest,
     ) -> Result<(&'static dyn AnyKind, AnyRecord), Rejection> {
         let kind_handler = find_kind(&kind)?;
         if WorkloadSpec::KINDS.contains(&kind.as_str()) {

@@ -7,6 +7,7 @@ use api::config::OpenIdSection;
 use api::display::truncate;
 use api::protocol::command::Precondition;
 use api::records::DEFAULT_PROJECT;
+use client::ClientError;
 use coordinator_core::kinds::RecordOf;
 use coordinator_core::kinds::team::{Project, User, UserSpec};
 use serde_json::Value;
@@ -172,27 +173,20 @@ impl OpenIdIdentity {
             _ => return Err(self.no_role_message(&request.options.openid)),
         };
 
-        // Without roles, a member's jobs could read the token. An earlier member shows that an
-        // administrator has accepted that.
-        let is_member = |spec: &UserSpec| !spec.is_administrator && !spec.roles.is_empty();
-        if is_member(&spec) && !users.iter().any(|it| is_member(&it.spec)) {
-            let permissions = client.whoami().await.map_err(|error| error.to_string())?;
-            if !permissions.are_roles_on {
-                // The keys and sessions of a former administrator must still lose their access.
-                if existing_user.is_some() {
-                    spec.roles.clear();
-                    let user = client.apply::<User>(name, &spec, Default::default(), expected);
-                    user.await.map_err(|error| error.to_string())?;
-                }
-                let message = "roles are off, so only administrators can sign in: ask one to run \
-                               `cluster roles on`";
-                return Err(message.into());
-            }
-        }
-
         // Store the spec even if it has no role left, so that the user's keys and other sessions
         // lose access too.
-        let user = client.apply::<User>(name, &spec, Default::default(), expected).await;
+        let user = client.apply::<User>(name.clone(), &spec, Default::default(), expected).await;
+
+        // While roles are off, the leader refuses a first member. A former administrator must still
+        // lose their access.
+        let was_administrator = existing_user.is_some_and(|user| user.spec.is_administrator);
+        let is_refused = matches!(user, Err(ClientError::Conflict(_)));
+        if is_refused && was_administrator && !spec.is_administrator {
+            spec.roles.clear();
+            let demotion = client.apply::<User>(name, &spec, Default::default(), expected);
+            demotion.await.map_err(|error| error.to_string())?;
+        }
+
         let user = user.map_err(|error| error.to_string())?;
         if has_role { Ok(user) } else { Err(self.no_role_message(&request.options.openid)) }
     }

@@ -37,6 +37,18 @@ pub struct UserSpec {
 }
 
 impl UserSpec {
+    /// Returns whether this user would be the first to have a role in a project while roles are
+    /// off. An earlier member shows that an administrator has chosen to go without roles.
+    pub fn needs_roles(&self, records: &Records) -> bool {
+        self.is_member()
+            && !team::roles_enabled(records)
+            && !read_all::<User>(records).iter().any(|user| user.spec.is_member())
+    }
+
+    fn is_member(&self) -> bool {
+        !self.is_administrator && !self.roles.is_empty()
+    }
+
     /// Summarizes the roles, such as `member of vision, viewer of speech`.
     pub fn summary(&self) -> String {
         let roles = self.roles.iter().map(|(project, role)| format!("{role} of {project}"));

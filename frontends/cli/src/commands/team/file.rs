@@ -365,15 +365,20 @@ fn validate_team_file(
     Ok(())
 }
 
-async fn apply_change(client: &ClusterClient, change: &PlannedChange) -> Result<()> {
+async fn apply_change(
+    client: &ClusterClient,
+    change: &PlannedChange,
+    without_roles: bool,
+) -> Result<()> {
     let tags = BTreeMap::new();
     match &change.operation {
         ChangeOperation::Project(name, spec, precondition) => {
             drop(client.apply::<Project>(name.clone(), spec, tags, *precondition).await?)
         }
-        ChangeOperation::User(name, spec, precondition) => {
-            drop(client.apply::<User>(name.clone(), spec, tags, *precondition).await?)
-        }
+        ChangeOperation::User(name, spec, precondition) => drop(
+            first_member::apply_user(client, name.clone(), spec, *precondition, without_roles)
+                .await?,
+        ),
         ChangeOperation::AssignBucket(name) => {
             project::assign_bucket(client, name, &change.name).await?
         }
@@ -429,7 +434,9 @@ async fn apply_team_file(
         }
         if !dry_run {
             let add_context = |reason: &str| format!("cannot {action} {kind} `{name}`: {reason}");
-            apply_change(&client, change).await.map_err(|error| error.map_message(add_context))?;
+            apply_change(&client, change, without_roles)
+                .await
+                .map_err(|error| error.map_message(add_context))?;
         }
         let colon = if details.is_empty() { "" } else { ": " };
         let text = format!("{action} {kind} `{name}`{colon}{}", details.join(", "));

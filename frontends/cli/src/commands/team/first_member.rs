@@ -1,9 +1,11 @@
 //! Turns roles on for the first user who is not an administrator. Without roles, that user's jobs
-//! could read the cluster's token.
+//! could read the cluster's token, so the leader would refuse the user.
 
+use api::protocol::command::{ApplyRequest, Precondition};
 use api::{ExitClass, Name};
 use client::ClusterClient;
-use coordinator_core::kinds::team::User;
+use coordinator_core::kinds::team::{User, UserSpec};
+use coordinator_core::kinds::{Kind, RecordOf};
 
 use super::{set_roles_enabled, strict};
 use crate::args::GlobalArgs;
@@ -56,4 +58,16 @@ pub(super) async fn turn_on_roles(client: &ClusterClient) -> Result<()> {
          needs a key, a session or the cluster's token"
     );
     Ok(())
+}
+
+/// Creates or changes a user. `without_roles` lets them be the first member while roles are off.
+pub(super) async fn apply_user(
+    client: &ClusterClient,
+    name: Name,
+    spec: &UserSpec,
+    expected: Precondition,
+    without_roles: bool,
+) -> Result<RecordOf<User>> {
+    let request = ApplyRequest::new(User::NAME, name, serde_json::json!(spec));
+    Ok(client.apply_request::<User>(ApplyRequest { expected, without_roles, ..request }).await?)
 }

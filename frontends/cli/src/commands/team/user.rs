@@ -1,7 +1,5 @@
 //! `cluster user`: users and their roles.
 
-use std::collections::BTreeMap;
-
 use api::caller::Role;
 use api::protocol::command::Precondition;
 use api::records::DEFAULT_PROJECT;
@@ -150,18 +148,20 @@ pub async fn execute(global: &GlobalArgs, command: UserCommand) -> Result<()> {
             if !spec.is_administrator && client.record::<User>(args.name.as_str()).await.is_err() {
                 args.protect_token(global, &client).await?;
             }
-            client.apply::<User>(args.name, &spec, BTreeMap::new(), Precondition::Absent).await?
+            let expected = Precondition::Absent;
+            first_member::apply_user(&client, args.name, &spec, expected, args.without_roles)
+                .await?
         }
         UserCommand::Set(args) => {
             args.check(&client).await?;
+            // A misspelt name, or a role that cannot be removed, must not turn roles on.
+            let mut user = client.record::<User>(args.name.as_str()).await?;
+            args.apply_to(&mut user.spec)?;
             if args.administrator == Some(false) {
-                // A misspelt name, or a role that cannot be removed, must not turn roles on.
-                let mut user = client.record::<User>(args.name.as_str()).await?;
-                args.apply_to(&mut user.spec)?;
                 args.protect_token(global, &client).await?;
             }
-            client
-                .update::<User, CliError>(args.name.as_str(), |user| args.apply_to(&mut user.spec))
+            let expected = Precondition::Revision(user.revision);
+            first_member::apply_user(&client, user.name, &user.spec, expected, args.without_roles)
                 .await?
         }
         UserCommand::Remove { name } => {
