@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use api::protocol::query::{Condition, Operator, Query};
 use api::records::{KIND_JOB, Workload};
-use api::retired;
 use api::spec::WorkloadSpec;
 use api::spec::command::KIND_COMMAND;
 use clap::Args;
