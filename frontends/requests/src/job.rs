@@ -47,8 +47,11 @@ pub async fn load_base_model(
 ) -> Result<BaseModel> {
     let reason = match StoreKey::load(&store_config.encryption)? {
         _ if record.algorithm.is_empty() => Some("is not one of the built-in neural networks"),
-        Some(_) => Some("is in an encrypted store"),
-        None => None,
+        // Ranks read a base model's files directly, and only imported models are not encrypted.
+        Some(_) if !record.fact.key.starts_with(&store::keys::imported_model("")) => {
+            Some("is encrypted, unlike a model from `cluster import`")
+        }
+        _ => None,
     };
     if let Some(reason) = reason {
         let message = format!("model `{}` {reason}: training cannot start from it", record.id());

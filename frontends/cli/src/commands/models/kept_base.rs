@@ -16,7 +16,7 @@ use crate::args::GlobalArgs;
 use crate::commands::import::upload::{register_upload, upload_model};
 use crate::commands::record_lookup::resolve_model;
 use crate::context::{ClusterAccess, connect, store_and_project};
-use crate::error::{ErrorContext, Result};
+use crate::error::{CliError, ErrorContext, Result};
 
 /// If `job` starts from a folder, makes it start from a copy in the cluster's store instead. Jobs
 /// whose folders have the same content share one copy.
@@ -32,9 +32,16 @@ pub(in crate::commands) async fn keep_base_model(
     // A pipeline or a search can be read without a running cluster.
     let cluster = ClusterAccess::find(global).ok().filter(|(access, _)| !access.is_stopped(global));
     let Some((_, store_config)) = cluster else { return Ok(()) };
-    // Training cannot start from a model in an encrypted store.
+    // Imported models are not encrypted, so the user must ask for that copy.
     if StoreKey::load(&store_config.encryption)?.is_some() {
-        return Ok(());
+        let folder = folder.display();
+        let message = format!(
+            "the job needs a copy of its base model `{folder}` in the store, but that copy would \
+             not be encrypted, unlike the store"
+        );
+        return Err(CliError::usage(message).with_hint(format!(
+            "to accept that, run `cluster import {folder} --name NAME`, and set model.from to NAME"
+        )));
     }
 
     let client = connect(global).await?;
