@@ -133,7 +133,10 @@ impl CommandExecutor {
             }
             Command::Resume { .. } => {
                 self.check_run_folder_owned(&records, &resolved_command).await?;
-                self.check_data_unchanged(&records, &resolved_command).await?;
+                // The error names the data, so it is only for a caller who may resume the run.
+                if permissions.authorize_command(&records, &resolved_command).is_ok() {
+                    self.check_data_unchanged(&records, &resolved_command).await?;
+                }
             }
             Command::Apply(apply) if apply.kind == Project::NAME => {
                 self.check_project_name(&records, apply.name.as_str()).await?;

@@ -682,7 +682,7 @@ async fn another_unix_user_is_refused() {
 
     const NOBODY: u32 = 65_534;
     if !nix::unistd::geteuid().is_root() {
-        eprintln!("skipped: only root can connect as another user");
+        eprintln!("SKIPPED: only root can connect as another user");
         return;
     }
     let server = start_server(ServeSection::default()).await;

@@ -79,18 +79,7 @@ async fn compare_channel(
     spec: &WorkloadSpec,
     store_config: &StoreSection,
 ) -> Result<Option<Comparison>, StoreError> {
-    let mut matching_datasets = recorded_datasets.iter().filter(|dataset| {
-        dataset.name == name && dataset.digest_coverage().is_some() && !dataset.digest.is_empty()
-    });
-    // For a job, compare with the first recorded digest, because its ranks accept only the data
-    // that they first read. For a command, use the last digest, because it may have been resumed
-    // with new data on purpose.
-    let expected = if matches!(spec, WorkloadSpec::Job(_)) {
-        matching_datasets.next()
-    } else {
-        matching_datasets.next_back()
-    };
-    let Some(expected) = expected else { return Ok(None) };
+    let Some(expected) = find_recorded(name, recorded_datasets, spec) else { return Ok(None) };
 
     let selection = match spec {
         WorkloadSpec::Job(job) => job.selections().remove(name),
@@ -99,6 +88,25 @@ async fn compare_channel(
     };
     let actual = digest_channel(uri.to_owned(), selection, store_config.clone()).await?;
     Ok(Some(compare_digests(expected, &actual)))
+}
+
+/// Returns the recorded digest with which a channel is compared.
+fn find_recorded<'a>(
+    name: &str,
+    recorded_datasets: &'a [Dataset],
+    spec: &WorkloadSpec,
+) -> Option<&'a Dataset> {
+    let mut matching_datasets = recorded_datasets.iter().filter(|dataset| {
+        dataset.name == name && dataset.digest_coverage().is_some() && !dataset.digest.is_empty()
+    });
+    // For a job, compare with the first recorded digest, because its ranks accept only the data
+    // that they first read. For a command, use the last digest, because it may have been resumed
+    // with new data on purpose.
+    if matches!(spec, WorkloadSpec::Job(_)) {
+        matching_datasets.next()
+    } else {
+        matching_datasets.next_back()
+    }
 }
 
 fn compare_digests(expected: &Dataset, actual: &DataDigest) -> Comparison {

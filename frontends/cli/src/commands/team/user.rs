@@ -160,9 +160,16 @@ pub async fn execute(global: &GlobalArgs, command: UserCommand) -> Result<()> {
             if args.administrator == Some(false) {
                 args.protect_token(global, &client).await?;
             }
-            let expected = Precondition::Revision(user.revision);
-            first_member::apply_user(&client, user.name, &user.spec, expected, args.without_roles)
-                .await?
+            if args.without_roles {
+                let expected = Precondition::Revision(user.revision);
+                first_member::apply_user(&client, user.name, &user.spec, expected, true).await?
+            } else {
+                client
+                    .update::<User, CliError>(args.name.as_str(), |user| {
+                        args.apply_to(&mut user.spec)
+                    })
+                    .await?
+            }
         }
         UserCommand::Remove { name } => {
             return delete_record::<User>(global, &client, &name, "removed").await;
