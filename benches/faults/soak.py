@@ -6,7 +6,7 @@
 minute, long store outages, and a second cluster on the store.
 
 Fails if anything acknowledged is lost, duplicated or stuck, or if a process leaks resources.
-docs/reference/tests.md describes the method.
+soak.md describes the method.
 
 Usage: uv run benches/faults/soak.py CLUSTER
 """
