@@ -14,6 +14,7 @@ use api::protocol::tenant::AccessScope;
 use api::records::Workload;
 use api::spec::WorkloadSpec;
 use api::tracking::KIND_RUN;
+use backon::{BackoffBuilder, ExponentialBuilder};
 use coordinator_core::kinds::publish::PUBLISH_TASK;
 use coordinator_core::permissions::REJECT_TASK;
 use coordinator_core::{
@@ -37,8 +38,11 @@ const MAX_CONCURRENT_TASKS: usize = 16;
 /// How long a task is retried after temporary errors. A task that publishes a workload's outputs
 /// waits out a store outage of any length.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(3600);
-const INITIAL_BACKOFF: Duration = Duration::from_millis(500);
-const MAX_BACKOFF: Duration = Duration::from_secs(60);
+/// The delays between attempts.
+const BACKOFF: ExponentialBuilder = ExponentialBuilder::new()
+    .with_min_delay(Duration::from_millis(500))
+    .with_max_delay(Duration::from_secs(60))
+    .without_max_times();
 /// The delay before requesting a placement again after [`TaskPlacement::Later`].
 const PLACEMENT_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The Hugging Face Hub variables that offloaded tasks inherit from the coordinator, so that every
@@ -177,7 +181,7 @@ impl RunningTask {
 
         let mut attempt = TaskAttempt::First;
         let mut first_error_at = None;
-        let mut backoff = INITIAL_BACKOFF;
+        let mut delays = BACKOFF.build();
         loop {
             let slot = slots.acquire().await;
             let outcome = match &offload_options {
@@ -225,9 +229,9 @@ impl RunningTask {
                 return Err(error.message);
             }
 
-            sleep(backoff).await;
+            let Some(delay) = delays.next() else { return Err(error.message) };
+            sleep(delay).await;
             attempt = next_attempt;
-            backoff = (backoff * 2).min(MAX_BACKOFF);
         }
     }
 
