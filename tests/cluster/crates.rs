@@ -1,5 +1,5 @@
-//! Keeps rebuilds small by checking which crates depend on the protocol and which embed Python
-//! code.
+//! Keeps rebuilds small by checking which crates depend on the protocol or on the numeric crates,
+//! and which embed Python code.
 
 use std::collections::BTreeSet;
 
@@ -41,6 +41,22 @@ fn the_numeric_crates_do_not_depend_on_the_protocol() {
             depends_on_protocol(name),
             [false, false],
             "`{name}` may use only api/job and api/tls"
+        );
+    }
+}
+
+#[test]
+fn the_console_does_not_depend_on_the_numeric_crates() {
+    let lock: toml::Table = read_repo_file("Cargo.lock").parse().expect("TOML");
+    let dependencies = transitive_dependencies(&lock, "cohort-console");
+    assert!(dependencies.contains("cohort-requests"), "this also covers `requests`");
+
+    // The console calls these two itself, and they use no kernels.
+    let allowed_names = ["sampler", "table-reader"];
+    for name in NUMERIC_CRATES.split(' ').filter(|name| !allowed_names.contains(name)) {
+        assert!(
+            !dependencies.contains(&format!("cohort-{name}")),
+            "the console depends on `{name}`: reach it through `requests::NativeAlgorithms`"
         );
     }
 }
