@@ -143,10 +143,7 @@ fn refers_to_file_in(argv: &[String], folder: &Path) -> bool {
 
 /// Returns why another worker should run the task: this host's disk is full, or it lacks the user's
 /// folder.
-pub(crate) fn reason_to_decline(
-    assignment: &Assignment,
-    run_folders: &Path,
-) -> Option<(SetupFailure, String)> {
+pub(crate) fn reason_to_decline(assignment: &Assignment, run_folders: &Path) -> Option<ExitCause> {
     if let Assignment::Command(command) = assignment
         && command.spec.source.is_none()
         && command.spec.module().is_none()
@@ -156,7 +153,7 @@ pub(crate) fn reason_to_decline(
     {
         let reason =
             format!("the working folder `{}` does not exist on this host", folder.display());
-        return Some((SetupFailure::MissingFolder, reason));
+        return Some(ExitCause::NotStarted { reason, lacks_folder: true });
     }
 
     // The folder does not exist until the first command runs, so fall back to its ancestors. A file
@@ -165,7 +162,7 @@ pub(crate) fn reason_to_decline(
     let free_bytes = disk.blocks_available().saturating_mul(disk.fragment_size());
     (disk.blocks() > 0 && free_bytes < MIN_FREE_BYTES).then(|| {
         let reason = format!("the disk of `{}` is full: free some space", run_folders.display());
-        (SetupFailure::Declined, reason)
+        ExitCause::not_started(reason)
     })
 }
 

@@ -52,6 +52,9 @@ pub enum ExitCause {
     NotStarted {
         /// Why the start failed.
         reason: String,
+        /// Whether the worker declined a command because the host lacks its working folder.
+        #[serde(default, skip_serializing_if = "crate::is_default")]
+        lacks_folder: bool,
     },
     /// The process still runs, but communication in its process group has failed although no rank
     /// has exited.
@@ -68,13 +71,21 @@ pub enum ExitCause {
 pub enum SetupFailure {
     /// The host could not provide the task's data, folders, packages, image or executable.
     Failed,
-    /// The worker did not try, because its disk is full.
+    /// The worker did not try, because its disk is full or it lacks the working folder.
     Declined,
-    /// The worker did not try, because it lacks the command's working folder.
-    MissingFolder,
 }
 
 impl ExitCause {
+    /// Creates the cause for a process that could not be started.
+    pub fn not_started(reason: String) -> Self {
+        Self::NotStarted { reason, lacks_folder: false }
+    }
+
+    /// Returns whether the worker declined a command because the host lacks its working folder.
+    pub fn lacks_folder(&self) -> bool {
+        matches!(self, Self::NotStarted { lacks_folder: true, .. })
+    }
+
     /// Returns whether retrying can help.
     pub fn is_retryable(&self) -> bool {
         !matches!(self, Self::Code { retryable: false, .. })
@@ -109,7 +120,7 @@ impl fmt::Display for ExitCause {
             }
             Self::Killed { reason } => write!(f, "stopped by its worker: {reason}"),
             Self::WorkerLost { reason } => write!(f, "lost: {reason}"),
-            Self::NotStarted { reason } => write!(f, "could not be started: {reason}"),
+            Self::NotStarted { reason, .. } => write!(f, "could not be started: {reason}"),
             Self::GroupBroken { message } => {
                 write!(f, "could not continue with the other ranks{}", message_suffix(message))
             }

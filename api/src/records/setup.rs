@@ -25,6 +25,11 @@ pub struct SetupAttempts {
 pub struct FailedSetup {
     /// Whether the worker failed or declined to try.
     pub kind: SetupFailure,
+    /// Whether the worker declined because its host lacks the command's working folder. This is not
+    /// a `kind` of its own, because a coordinator of release 749135a6 may still become the leader
+    /// during a rolling upgrade, and cannot read other kinds.
+    #[serde(default, skip_serializing_if = "crate::is_default")]
+    pub lacks_folder: bool,
     /// The error message.
     pub reason: String,
     /// Milliseconds since the Unix epoch, by the leader's clock.

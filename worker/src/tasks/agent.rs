@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use api::diagnosis::profile::ProfileResponse;
 use api::protocol::session::{
-    Assignment, CoordinatorMessage, ExitCause, RankOrder, TaskSecrets, WorkerMessage,
+    Assignment, CoordinatorMessage, ExitCause, RankOrder, SetupFailure, TaskSecrets, WorkerMessage,
 };
 use api::protocol::tenant::Tenant;
 use api::resources::GrantedResources;
@@ -242,7 +242,7 @@ impl TaskManager {
 
     fn reject(&self, task: &TaskId, reason: String) {
         info!(%task, reason, "task not started");
-        self.context.ledger.record_exit(task, ExitCause::NotStarted { reason });
+        self.context.ledger.record_exit(task, ExitCause::not_started(reason));
     }
 
     /// Starts waiting tasks that have a free slot, once all older generations of their workload
@@ -301,10 +301,11 @@ impl TaskManager {
         // without them.
         let holds_results = self.context.folders.has_pending_upload(&start.task.workload);
         match reason {
-            Some((failure, reason)) if start.may_decline && !holds_results => {
-                setup.failure = Some(failure);
+            Some(cause) if start.may_decline && !holds_results => {
+                setup.failure = Some(SetupFailure::Declined);
                 self.context.ledger.begin_setup(&start.task, setup);
-                self.reject(&start.task, reason);
+                info!(task = %start.task, %cause, "task declined");
+                self.context.ledger.record_exit(&start.task, cause);
                 false
             }
             reason => {

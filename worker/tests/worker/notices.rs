@@ -186,7 +186,7 @@ async fn drained_worker_rejects_tasks_until_undrained() {
 
     let rejected_task = task(2, 0);
     session.start(&rejected_task).await;
-    assert_eq!(session.expect_exited(&rejected_task).await, ExitCause::NotStarted { reason });
+    assert_eq!(session.expect_exited(&rejected_task).await, ExitCause::not_started(reason));
     session.acknowledge(session.last_sequence).await;
 
     // After a reconnect, the worker first tells the new leader that it is draining.

@@ -322,7 +322,7 @@ async fn starts_are_bounded_idempotent_and_superseded_by_a_newer_generation() {
     session.start(&third).await;
     assert_eq!(
         session.expect_exited(&third).await,
-        ExitCause::NotStarted { reason: "no free slot: 2 of 2 are taken".into() }
+        ExitCause::not_started("no free slot: 2 of 2 are taken".into())
     );
     let stale = task(0, 0);
     session.start(&stale).await;
@@ -369,7 +369,7 @@ async fn start_failure_is_reported_as_an_exit() {
     let cause = session.expect_exited(&rank).await;
     let expected = "program: No such file or directory";
     assert!(
-        matches!(&cause, ExitCause::NotStarted { reason } if reason.contains(expected)),
+        matches!(&cause, ExitCause::NotStarted { reason, .. } if reason.contains(expected)),
         "{cause}"
     );
 }

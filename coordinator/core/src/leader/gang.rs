@@ -341,7 +341,7 @@ impl Gang {
             self.record_exit(
                 placement.rank,
                 &placement.worker,
-                ExitCause::NotStarted { reason },
+                ExitCause::not_started(reason),
                 now,
             );
         }
@@ -555,7 +555,7 @@ fn truncate_cause_message(mut cause: ExitCause) -> ExitCause {
         | ExitCause::GroupBroken { message: text }
         | ExitCause::Killed { reason: text }
         | ExitCause::WorkerLost { reason: text }
-        | ExitCause::NotStarted { reason: text } => *text = truncate_for_record(text),
+        | ExitCause::NotStarted { reason: text, .. } => *text = truncate_for_record(text),
     }
     cause
 }

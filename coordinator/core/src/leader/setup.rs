@@ -113,7 +113,7 @@ impl Workload {
 
 fn error_message(cause: &ExitCause) -> String {
     match cause {
-        ExitCause::Code { message: text, .. } | ExitCause::NotStarted { reason: text }
+        ExitCause::Code { message: text, .. } | ExitCause::NotStarted { reason: text, .. }
             if !text.is_empty() =>
         {
             truncate(text, MAX_REASON_CHARS)
@@ -152,7 +152,7 @@ impl Leader {
 
         // The host lacks the command's working folder, but the command might not need it, so this
         // does not count against the host.
-        if kind == SetupFailure::MissingFolder && !workload.needs_shared_folder() {
+        if cause.lacks_folder() && !workload.needs_shared_folder() {
             return;
         }
 
@@ -183,6 +183,7 @@ impl Leader {
             };
             let failed_setup = FailedSetup {
                 kind,
+                lacks_folder: failure.cause.lacks_folder(),
                 reason: error_message(&failure.cause),
                 time_ms: failure.time_ms,
             };

@@ -7,7 +7,6 @@
 
 use std::path::Path;
 
-use api::protocol::session::SetupFailure;
 use api::records::SetupAttempts;
 use api::spec::WorkloadSpec;
 
@@ -18,7 +17,7 @@ use super::resource_request::ResourceRequest;
 /// Lets the hosts without the folder run the command. Returns `None` if no such host has declined it.
 pub(super) fn allow_missing_folder(attempts: &SetupAttempts) -> Option<SetupAttempts> {
     let mut other_failures = attempts.failures.clone();
-    other_failures.retain(|_, setup| setup.kind != SetupFailure::MissingFolder);
+    other_failures.retain(|_, setup| !setup.lacks_folder);
     (other_failures.len() < attempts.failures.len())
         .then_some(SetupAttempts { failures: other_failures, is_forced: true })
 }

@@ -127,7 +127,7 @@ impl Leader {
             for (placement, reason) in incompatible_ranks {
                 self.exclude_worker(draft, &job.id, &placement.worker, &reason);
                 if let Some(gang) = self.gangs.get_mut(&job.id) {
-                    let cause = ExitCause::NotStarted { reason };
+                    let cause = ExitCause::not_started(reason);
                     gang.record_exit(placement.rank, &placement.worker, cause, now);
                 }
             }

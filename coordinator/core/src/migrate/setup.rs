@@ -1,5 +1,5 @@
-//! Migrates the failed setups that releases up to commit 749135a6 stored. They recorded a missing
-//! working folder as a declined setup, which only its message tells apart from a full disk.
+//! Migrates the failed setups that releases up to commit 749135a6 stored. They have no
+//! `lacks_folder`, so only the message tells a missing working folder apart from a full disk.
 
 use api::protocol::session::SetupFailure;
 use api::records::Workload;
@@ -11,7 +11,7 @@ use crate::transaction::{RecordKey, RecordWrite};
 /// The beginning of the message that those releases stored.
 const MISSING_FOLDER_PREFIX: &str = "the working folder ";
 
-/// Gives a command's setups that lacked the working folder their own kind.
+/// Sets `lacks_folder` on a command's setups that lacked the working folder.
 pub(super) fn migrate_missing_folders(
     _: &Records,
     key: &RecordKey,
@@ -25,8 +25,11 @@ pub(super) fn migrate_missing_folders(
     let mut record: Workload<CommandSpec> = serde_json::from_slice(json)?;
     let mut is_changed = false;
     for setup in record.status.setup.failures.values_mut() {
-        if setup.kind == SetupFailure::Declined && setup.reason.starts_with(MISSING_FOLDER_PREFIX) {
-            setup.kind = SetupFailure::MissingFolder;
+        if !setup.lacks_folder
+            && setup.kind == SetupFailure::Declined
+            && setup.reason.starts_with(MISSING_FOLDER_PREFIX)
+        {
+            setup.lacks_folder = true;
             is_changed = true;
         }
     }
@@ -44,14 +47,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_missing_folder_changes_its_kind() {
+    fn only_a_missing_folder_is_marked_and_it_stays_declined() {
         let mut status = JobStatus::default();
         for (worker, reason) in [
             ("w1", "the working folder `/a` does not exist on this host"),
             ("w2", "the disk of `/b` is full: free some space"),
         ] {
-            let setup =
-                FailedSetup { kind: SetupFailure::Declined, reason: reason.into(), time_ms: 1 };
+            let setup = FailedSetup {
+                kind: SetupFailure::Declined,
+                lacks_folder: false,
+                reason: reason.into(),
+                time_ms: 1,
+            };
             status.setup.failures.insert(worker.parse().expect("a name"), setup);
         }
         let name: api::Name = "a".parse().expect("a name");
@@ -65,8 +72,11 @@ mod tests {
         let writes = migrate(&serde_json::to_vec(&record).expect("JSON"));
         let [RecordWrite::Put { json, .. }] = &writes[..] else { panic!("expected one write") };
         let migrated: Workload<CommandSpec> = serde_json::from_slice(json).expect("a record");
-        let kinds = Vec::from_iter(migrated.status.setup.failures.values().map(|it| it.kind));
-        assert_eq!(kinds, [SetupFailure::MissingFolder, SetupFailure::Declined]);
+        let failures = migrated.status.setup.failures.values();
+        assert_eq!(
+            Vec::from_iter(failures.map(|setup| (setup.kind, setup.lacks_folder))),
+            [(SetupFailure::Declined, true), (SetupFailure::Declined, false)]
+        );
         assert!(migrate(json).is_empty());
     }
 }

@@ -14,7 +14,7 @@ use crate::output::metrics::open_regular;
 use crate::strip_escapes;
 
 pub(super) fn start_failure_cause(error: io::Error) -> ExitCause {
-    ExitCause::NotStarted { reason: truncate_message(&error.to_string()) }
+    ExitCause::not_started(truncate_message(&error.to_string()))
 }
 
 pub(super) fn truncate_message(text: &str) -> String {

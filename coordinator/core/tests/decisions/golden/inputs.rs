@@ -552,7 +552,7 @@ fn parse_exit_cause(args: &ScriptArgs<'_>) -> ExitCause {
         "completed" => ExitCause::Completed,
         "killed" if args.positional.len() > 3 => ExitCause::Killed { reason: args.join_from(3) },
         "killed" => ExitCause::Killed { reason: "told to".into() },
-        "not-started" => ExitCause::NotStarted { reason: args.join_from(3) },
+        "not-started" => ExitCause::not_started(args.join_from(3)),
         other => panic!("`{other}` is not an end"),
     }
 }

@@ -422,7 +422,7 @@ impl World {
         }
         if worker.is_departing() {
             let reason = "the worker is leaving".to_owned();
-            return worker.exit_process(&task, ExitCause::NotStarted { reason });
+            return worker.exit_process(&task, ExitCause::not_started(reason));
         }
 
         let is_older = |(other, process): &(&TaskId, &SimulatedProcess)| {
