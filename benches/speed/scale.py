@@ -148,14 +148,14 @@ class FleetCluster(Cluster):
         wait_until(f"{kind} `{name}` to be {phase}", has_reached_phase)
 
     def deploy(self, model_by_endpoint: dict[str, int]) -> None:
-        """Submits the endpoints, and waits until all of them run."""
+        """Deploys the endpoints, and waits until all of them run."""
 
-        def submit(name: str, model: int) -> None:
-            spec = {"name": name, "model": f"{fleet.MODEL}{model}:1", "listen": "0.0.0.0:0"}
-            self.execute("submit", spec=spec)
+        def deploy_one(name: str, model: int) -> None:
+            edit = {"deploy": {"model": f"{fleet.MODEL}{model}:1", "listen": "0.0.0.0:0"}}
+            self.execute("apply", kind="endpoint", name=name, spec={"edit": edit})
 
         with ThreadPoolExecutor(CREATING_THREADS) as pool:
-            list(pool.map(submit, model_by_endpoint, model_by_endpoint.values()))
+            list(pool.map(deploy_one, model_by_endpoint, model_by_endpoint.values()))
 
         # Only one thread polls, because the polls take CPU time from the coordinator.
         for name in model_by_endpoint:
