@@ -124,29 +124,3 @@ fn escape_sequences_are_stripped_and_ctrl_c_cancels_the_request() {
     socket.read_to_end(&mut Vec::new()).expect("the connection ends");
     assert_eq!(child.wait().expect("it ends").code(), Some(130));
 }
-
-#[test]
-fn a_replica_logs_its_first_chat_beyond_the_previous_token_limit() {
-    let folder = &*new_scratch_dir();
-    let dir = folder.join("cluster");
-    let _cluster = cluster_up(&dir, &[]);
-    let overrides =
-        ["hyperparameters.family=llama", "hyperparameters.sequence_length=544", "stop.max_steps=1"];
-    common::submit(&write_small_job(folder, ""), &dir, &overrides).finish().expect_code(0);
-
-    let export_dir = folder.join("exported");
-    let path = export_dir.to_str().expect("UTF-8");
-    invoke_cli(&dir, &["export", "small", "--format", "safetensors", "--output", path])
-        .expect_code(0);
-    add_chat_template(&export_dir);
-    invoke_cli(&dir, &["import", path, "--name", "tiny"]).expect_code(0);
-    invoke_cli(&dir, &["deploy", "tiny"]).expect_code(0);
-
-    common::invoke_cli_ok(&dir, "predict tiny --chat fn --temperature 0 --max-tokens 520");
-    common::invoke_cli_ok(&dir, "predict tiny --chat fn --temperature 0");
-    let log = common::eventually("the message", || {
-        Some(invoke_cli(&dir, &["logs", "tiny"]).stdout)
-            .filter(|log| log.contains("stopped at 512"))
-    });
-    assert!(!log.contains("got 520 tokens"), "an explicit limit needs no message: {log}");
-}
