@@ -29,7 +29,7 @@ use crate::rpc::token::{TokenCheck, token_error};
 
 /// gRPC metadata key of the sender's folder identity.
 pub(super) const FOLDER_IDENTITY_KEY: &str = "cohort-raft-folder";
-/// gRPC metadata key of the [`SenderInfo`]. Earlier releases do not send it.
+/// gRPC metadata key of the [`SenderInfo`].
 pub(super) const SENDER_KEY: &str = "cohort-raft-sender-bin";
 /// Large enough for a message with a snapshot.
 pub(super) const MAX_FRAME_BYTES: usize = MAX_SNAPSHOT_BYTES + (1 << 20);
@@ -44,7 +44,7 @@ const _: () = assert!(
 );
 
 /// The information that a node sends about itself when it connects.
-#[derive(Default, Serialize, Deserialize)]
+#[derive(Serialize, Deserialize)]
 pub(super) struct SenderInfo {
     /// The sender's address, for a receiver that does not know it yet.
     address: Option<Address>,
@@ -220,7 +220,13 @@ impl Raft for RaftService {
             })?;
         let sender = request.metadata().get_bin(SENDER_KEY).and_then(|it| it.to_bytes().ok());
         let mut sender: SenderInfo =
-            sender.and_then(|json| serde_json::from_slice(&json).ok()).unwrap_or_default();
+            sender.and_then(|json| serde_json::from_slice(&json).ok()).ok_or_else(|| {
+                Status::failed_precondition(format!(
+                    "the sender's release is too old for {} (it sends no valid `{SENDER_KEY}`): \
+                     stop all coordinators, and start them with the newer release of `cluster`",
+                    self.node
+                ))
+            })?;
 
         let mut frames = request.into_inner();
         let stopped_error = || Status::unavailable("this coordinator has stopped");

@@ -5,7 +5,8 @@
 use std::time::Duration;
 
 use crate::raft_support::{
-    RaftTestGroup, counters, create_counter, single_node_options, wait_for_applied, wait_for_status,
+    RaftTestGroup, add_peer_metadata, counters, create_counter, single_node_options,
+    wait_for_applied, wait_for_status,
 };
 use crate::support::with_timeout;
 use api::pb::raft_client::RaftClient;
@@ -219,8 +220,8 @@ async fn unauthorized_peers_are_rejected_before_decoding() {
             let token = token.parse().expect("ascii");
             request.metadata_mut().insert(api::protocol::connect::TOKEN_KEY, token);
         }
-        // An arbitrary folder identity, which differs from node 2's real one.
-        request.metadata_mut().insert("cohort-raft-folder", 5.into());
+        // The folder identity differs from node 2's real one.
+        add_peer_metadata(request.metadata_mut());
 
         let rejection = with_timeout("a refusal", client.step(request)).await.expect_err("let in");
         assert_eq!(rejection.code(), code, "{rejection}");
@@ -246,7 +247,7 @@ async fn send_as_node_2(group: &RaftTestGroup, index: usize, messages: Vec<Messa
     let token = "right-token".parse().expect("ascii");
     request.metadata_mut().insert(api::protocol::connect::TOKEN_KEY, token);
     // Any folder identity works, since the real n2 has never connected.
-    request.metadata_mut().insert("cohort-raft-folder", 5.into());
+    add_peer_metadata(request.metadata_mut());
 
     let address = format!("http://{}", group.members[index].address);
     let mut client = RaftClient::connect(address).await.expect("connects");

@@ -12,7 +12,9 @@ use raft::eraftpb::{ConfState, Entry, HardState, Message, MessageType, SnapshotM
 use redb::{Database, TableDefinition};
 use tonic::{Code, Request};
 
-use crate::raft_support::{RaftTestGroup, counter_key, create_counter, single_node_options};
+use crate::raft_support::{
+    RaftTestGroup, add_peer_metadata, counter_key, create_counter, single_node_options,
+};
 use crate::support::with_timeout;
 
 /// Encodes a transaction or snapshot in the ffd6ef9 format.
@@ -112,14 +114,31 @@ async fn legacy_entries_are_rejected_before_they_are_stored() {
     request
         .metadata_mut()
         .insert(api::protocol::connect::TOKEN_KEY, "right-token".parse().expect("ascii"));
-    // An arbitrary identity for the sender's data folder.
-    request.metadata_mut().insert("cohort-raft-folder", 5.into());
+    add_peer_metadata(request.metadata_mut());
 
     let address = format!("http://{}", group.members[0].address);
     let mut client = RaftClient::connect(address).await.expect("connects");
     let rejection = with_timeout("a refusal", client.step(request)).await.expect_err("accepted");
     assert_eq!(rejection.code(), Code::FailedPrecondition);
     assert!(rejection.message().contains("format 1, but n1 expects format 3"), "{rejection}");
+    group.stop_all().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn peer_that_sends_no_sender_info_is_rejected_as_too_old() {
+    let group = RaftTestGroup::start_some(3, &[0], 100_000).await;
+    let frame = RaftFrame { from: 2, to: 1, message: Vec::new(), cluster_id: "test".into() };
+
+    let mut request = Request::new(tokio_stream::once(frame));
+    let metadata = request.metadata_mut();
+    metadata.insert(api::protocol::connect::TOKEN_KEY, "right-token".parse().expect("ascii"));
+    metadata.insert("cohort-raft-folder", 5.into());
+
+    let address = format!("http://{}", group.members[0].address);
+    let mut client = RaftClient::connect(address).await.expect("connects");
+    let rejection = with_timeout("a refusal", client.step(request)).await.expect_err("accepted");
+    assert_eq!(rejection.code(), Code::FailedPrecondition);
+    assert!(rejection.message().contains("release is too old for n1"), "{rejection}");
     group.stop_all().await;
 }
 

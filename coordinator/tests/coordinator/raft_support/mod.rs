@@ -15,6 +15,7 @@ use tokio::net::TcpListener;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tokio_stream::wrappers::TcpListenerStream;
+use tonic::metadata::{MetadataMap, MetadataValue};
 
 use crate::support::with_timeout;
 
@@ -28,6 +29,12 @@ pub fn create_counter(number: u64) -> Transaction {
         writes: vec![RecordWrite::Put { key, json: number.to_string().into_bytes() }],
         subject: None,
     }
+}
+
+/// Adds what a peer says about itself when it connects. The folder identity is arbitrary.
+pub fn add_peer_metadata(metadata: &mut MetadataMap) {
+    metadata.insert("cohort-raft-folder", 5.into());
+    metadata.insert_bin("cohort-raft-sender-bin", MetadataValue::from_bytes(br#"{"changes":0}"#));
 }
 
 pub fn counter_key(number: u64) -> RecordKey {
