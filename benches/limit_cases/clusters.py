@@ -119,6 +119,7 @@ def check_worker_limit(cluster: LimitsCluster, limit: int) -> None:
             "cluster_id": "cohort",
             "token": cluster.token,
             "version": version,
+            "level": 8,
         }
         hello |= {"name": f"x{number}", "host": "h", "slots": 1, "incarnation": 1, "tasks": []}
 

@@ -169,7 +169,7 @@ fn a_login_and_a_running_job_outlive_the_leader() {
     let (leader, leader_url) = find_leader(admin_config);
 
     // Ann logs in with only the address of the leader, which will be killed. Her login file stores
-    // that coordinator's HTTP URL, as in earlier releases.
+    // that coordinator's HTTP URL, which becomes stale.
     let mut login =
         build_cli_command(&ann_dir, &["login", &format!("127.0.0.1:{}", ports[leader]), "--ca"]);
     run(login.arg(folder.join("tls/ca.pem")).env("COHORT_KEY", &key)).expect_code(0);

@@ -104,7 +104,7 @@ fn rejects_mismatched_streams_transport_and_channel() {
 fn rejection_names_the_mismatched_field() {
     type OptionsChange = fn(&mut GroupOptions);
     // (expected reason, change to the connector's options, rank that the hello addresses)
-    let cases: [(&str, OptionsChange, u32); 8] = [
+    let cases: [(&str, OptionsChange, u32); 7] = [
         ("a different protocol", |options| options.protocol = Protocol::Flat, 1),
         ("generation g2, expected g3", |options| options.generation = Generation(2), 1),
         ("a world of 5 ranks, expected 4", |options| options.world_size = 5, 1),
