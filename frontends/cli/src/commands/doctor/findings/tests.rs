@@ -281,8 +281,10 @@ fn roles_need_root_and_should_be_strict() {
     assert_findings("failed workers [worker b]", "not root", |facts| {
         worker_b(facts).is_root = false
     });
-    assert_findings("failed workers [worker b]", "upgrade it", |facts| {
-        worker_b(facts).isolation.can_confine = false
+    assert_findings("failed workers [worker b]", "because it has no Landlock", |facts| {
+        let isolation = &mut worker_b(facts).isolation;
+        isolation.can_confine = false;
+        isolation.unsupported_reason = "it has no Landlock".into();
     });
     assert_findings("warning workers [worker b]", "one project", |facts| {
         (worker_b(facts).is_root, worker_b(facts).isolation.project) =
