@@ -44,8 +44,16 @@ def cpu_seconds(*roots: int) -> float:
 class HostCluster(ReplicatedCluster):
     """Runs one coordinator and `hosts` workers. In `processes`, the workers have negative keys."""
 
-    def __init__(self, program: str, folder: Path, hosts: int, slots: int) -> None:
-        super().__init__(program, folder, coordinators=1, has_worker=False)
+    def __init__(
+        self, program: str, folder: Path, hosts: int, slots: int, coordinator_settings: str = ""
+    ) -> None:
+        super().__init__(
+            program,
+            folder,
+            coordinators=1,
+            coordinator_settings=coordinator_settings,
+            has_worker=False,
+        )
         self.flags = ("--config", f"{folder}/1.toml", "--dir", f"{folder}/client")
         self.slots = slots
         self.host_numbers = itertools.count(1)

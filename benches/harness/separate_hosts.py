@@ -23,13 +23,24 @@ def file_object(file: Path) -> GeneratedObject:
 
 
 class SeparateHosts(HostCluster):
-    """`objects` is the bucket `generated`, which each worker reads from its own server in `servers`."""
+    """`objects` is the bucket `generated`, which each worker reads from its own server in `servers`.
 
-    def __init__(self, program: str, folder: Path, hosts: int, has_bucket: bool = False) -> None:
+    The worker lease is long, because Spark or Ray can starve a worker that shares its machine.
+    """
+
+    def __init__(
+        self,
+        program: str,
+        folder: Path,
+        hosts: int,
+        has_bucket: bool = False,
+        worker_lease: str = "20s",
+    ) -> None:
         self.has_bucket = has_bucket
         self.objects: dict[str, GeneratedObject] = {}
         self.servers: dict[str, GeneratedS3] = {}
-        super().__init__(program, folder, hosts, slots=1)
+        settings = f'worker_lease = "{worker_lease}"'
+        super().__init__(program, folder, hosts, slots=1, coordinator_settings=settings)
 
     def start(self, key: int, node: int, *args: str) -> Process:
         name = f"w{-key}" if key < 0 else "coordinator"

@@ -13,6 +13,7 @@ use api::spec::command::{CommandSpec, KIND_COMMAND};
 use client::ClusterClient;
 use serde_json::{Value, json};
 
+use crate::common::lease::with_long_lease;
 use crate::common::roles::create_certificates;
 use crate::common::{
     RunningProcess, WAIT_TIMEOUT, cluster_binary, eventually, free_ports, new_scratch_dir,
@@ -94,11 +95,11 @@ fn an_app_has_its_own_origin_and_session() {
     // The paths are deliberately relative: the app runs in a different folder.
     let config = format!(
         r#"cluster = {{ dir = "state", token_file = "tls/token" }}
-        coordinator = {{ members = [{{ node = 1, address = "127.0.0.1:{port}" }}] }}
+        coordinator.members = [{{ node = 1, address = "127.0.0.1:{port}" }}]
         http = {{ listen = "127.0.0.1:0", apps_port = {occupied_port} }}
         tls = {{ ca = "tls/ca.pem", certificate = "tls/host.pem", key = "tls/host.key" }}"#
     );
-    std::fs::write(folder.join("cluster.toml"), config).expect("written");
+    std::fs::write(folder.join("cluster.toml"), with_long_lease(&config)).expect("written");
     create_certificates(folder);
 
     let cluster_command = |args: &[&str]| {

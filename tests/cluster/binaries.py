@@ -14,6 +14,7 @@ from pathlib import Path
 CLUSTER, CASE = sys.argv[1:]
 ROOT = Path.cwd()
 PROJECT = ROOT / "project"
+LONG_LEASE = (Path(__file__).parent / "common/long_lease.toml").read_text()
 BINARY = "target/release/my-model"
 # Prints its build's name, and runs its argument as a shell command.
 PROGRAM = """
@@ -63,7 +64,7 @@ def running_cluster(name, is_remote=False):
     """Starts a cluster on the shared store, and afterwards deletes everything but that store."""
     folder = ROOT / name
     config = ROOT / "cluster.toml"
-    config.write_text(f'[store]\nuri = "file://{ROOT}/store"\n')
+    config.write_text(f'{LONG_LEASE}[store]\nuri = "file://{ROOT}/store"\n')
     os.environ["COHORT_DIR"] = str(folder)
     command = [CLUSTER, "--config", config, "--json", "up", "--port", "0", "--slots", "2"]
 

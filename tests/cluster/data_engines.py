@@ -29,6 +29,8 @@ from harness.separate_hosts import SeparateHosts, file_object
 program, folder = sys.argv[1], Path(sys.argv[2])
 SPARK_EXAMPLES = Path(pyspark.__file__).parent / "examples/src/main/python"
 RAY_EXAMPLES = Path(ray.__file__).parent / "tune/examples"
+# A killed host is replaced when its lease has expired.
+SHORT_LEASE = "2500ms"
 os.environ["PATH"] = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
 
 # Each stops halfway until the file `resume` exists, so that a host with intermediate results can be killed.
@@ -144,10 +146,10 @@ def survive_a_lost_host(cluster, engine, check_ui):
 
 
 @contextlib.contextmanager
-def offline_hosts():
+def offline_hosts(**options):
     """Yields three hosts, and then checks that nothing has tried to reach another."""
     go_offline()
-    with SeparateHosts(program, folder, 3) as cluster:
+    with SeparateHosts(program, folder, 3, **options) as cluster:
         attempts = count_outbound_attempts()
         yield cluster
         assert count_outbound_attempts() == attempts
@@ -170,7 +172,7 @@ def spark():
         [application] = json.loads(get("api/v1/applications"))
         assert len(json.loads(get(f"api/v1/applications/{application['id']}/executors"))) == 3
 
-    with offline_hosts() as cluster:
+    with offline_hosts(worker_lease=SHORT_LEASE) as cluster:
         write_code(job=PAUSE + SPARK_SQL)
         assert f"total {TOTAL}" in survive_a_lost_host(cluster, "spark", check_ui)
 
@@ -188,7 +190,7 @@ def ray_engine():
         assert "Ray Dashboard" in get("")
         assert json.loads(get("api/v0/nodes"))["data"]["result"]["total"] == 2
 
-    with offline_hosts() as cluster:
+    with offline_hosts(worker_lease=SHORT_LEASE) as cluster:
         write_code(job=PAUSE + RAY_DATA)
         logs = survive_a_lost_host(cluster, "ray", check_ui)
         assert "nodes 2" in logs and f"total {TOTAL} {TOTAL}" in logs, logs

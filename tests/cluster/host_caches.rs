@@ -6,7 +6,6 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use crate::common::host::lacks_user_namespaces;
-use crate::common::lease::with_long_lease;
 use crate::common::{
     CommandOutput, RunningProcess, build_cli_command, eventually, new_scratch_dir, repo_path, run,
 };
@@ -26,7 +25,7 @@ impl TestHost {
         fs::create_dir_all(&work_dir).expect("created");
         let config = folder.join("cluster.toml");
         let text = format!("[worker]\npackages = '{}'\n{worker_settings}", work_dir.display());
-        fs::write(&config, with_long_lease(&text)).expect("written");
+        fs::write(&config, text).expect("written");
 
         let mut up_command =
             build_cli_command(&folder.join("c"), &["--json", "up", "--port", "0", "--slots", "2"]);

@@ -15,7 +15,8 @@ bench["isolate_network"](sys.argv[1:])
 binary = sys.argv[1]
 folder = Path(sys.argv[2])
 case = sys.argv[3]
-OFFLINE_SETTINGS = "[cluster]\noffline = true\n"
+LONG_LEASE = (Path(__file__).parent / "common/long_lease.toml").read_text()
+OFFLINE_SETTINGS = LONG_LEASE + "[cluster]\noffline = true\n"
 ROLE = "arn:aws:iam::000000000000:role/cohort"
 GET_ROLE_SCRIPT = """
 try:
@@ -71,7 +72,8 @@ def check_offline_rejections() -> None:
 
 
 def check_bucket_notices() -> None:
-    cluster = bench["OfflineCluster"](binary, folder, '[store]\ncloud_buckets = ["s3://listed"]\n')
+    settings = LONG_LEASE + '[store]\ncloud_buckets = ["s3://listed"]\n'
+    cluster = bench["OfflineCluster"](binary, folder, settings)
     # Without credentials, no request follows the notice.
     cluster.env |= {"AWS_EC2_METADATA_DISABLED": "true", "HOME": str(folder)}
     with cluster.up():
@@ -120,7 +122,7 @@ def check_bucket_notices() -> None:
 
 def check_sdk_stays_local() -> None:
     # The SDK must not contact AWS even if the cluster is not in offline mode.
-    cluster = bench["OfflineCluster"](binary, folder, "")
+    cluster = bench["OfflineCluster"](binary, folder, LONG_LEASE)
     script_args = ("--", sys.argv[4], "-c", GET_ROLE_SCRIPT)
     with cluster.up():
         user_credentials = ("--env=AWS_ACCESS_KEY_ID=a", "--env=AWS_SECRET_ACCESS_KEY=b")

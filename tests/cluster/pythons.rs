@@ -8,7 +8,6 @@ use std::process::Command;
 
 use serde_json::Value;
 
-use crate::common::lease::with_long_lease;
 use crate::common::{
     CommandOutput, RunningProcess, build_cli_command, cluster_binary, json_lines, new_scratch_dir,
     repo_path, run,
@@ -34,7 +33,7 @@ impl TestCluster {
         }
         let config = folder.join("cluster.toml");
         let text = format!("[worker]\npackages = '{}'\n", folder.join("packages").display());
-        fs::write(&config, with_long_lease(&text)).expect("written");
+        fs::write(&config, text).expect("written");
 
         let mut up_command =
             build_cli_command(&folder.join("c"), &["--json", "up", "--port", "0", "--slots", "3"]);

@@ -13,7 +13,6 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use crate::common::host::lacks_user_namespaces;
-use crate::common::lease::with_long_lease;
 use crate::common::{
     self, cluster_up_with_slots, invoke_cli_json, moto, new_scratch_dir, repo_path, run,
 };
@@ -142,7 +141,7 @@ pub const IGNORE_PROTECTIONS: &str = "coordinator.refuse_ignored_protections = f
 pub fn write_sdk_config(cluster_dir: &Path) -> String {
     let config = cluster_dir.with_file_name("sdk.toml");
     fs::create_dir_all(config.parent().expect("a folder")).expect("created");
-    fs::write(&config, with_long_lease(IGNORE_PROTECTIONS)).expect("written");
+    fs::write(&config, IGNORE_PROTECTIONS).expect("written");
     config.to_str().expect("UTF-8").to_owned()
 }
 

@@ -19,7 +19,8 @@ from harness.cluster import Cluster, wait_until
 CASE, CLUSTER, EXAMPLES = sys.argv[1:]
 PROGRAM = f"{EXAMPLES}/burn_faults"
 ROOT = Path.cwd()
-LONG_LEASE = f"--config={HERE.parent}/common/long_lease.toml"
+LONG_LEASE_FILE = HERE.parent / "common/long_lease.toml"
+LONG_LEASE = f"--config={LONG_LEASE_FILE}"
 
 
 def new_folder(name):
@@ -133,7 +134,8 @@ def kills():
 def elastic():
     notice = ROOT / "notice"
     config = ROOT / "notices.toml"
-    config.write_text(f'[worker.notices]\nsources = ["file"]\nfile = "{notice}"\n')
+    notices = f'[worker.notices]\nsources = ["file"]\nfile = "{notice}"\n'
+    config.write_text(LONG_LEASE_FILE.read_text() + notices)
 
     with new_cluster("cluster", f"--config={config}") as cluster:
         cluster.start_local("--slots=1", "--workers=4")
@@ -167,7 +169,9 @@ def elastic():
 
 
 def lost_cluster():
-    config = f"--config={ROOT / 'cluster.toml'}"
+    config_file = ROOT / "cluster.toml"
+    config_file.write_text(LONG_LEASE_FILE.read_text() + config_file.read_text())
+    config = f"--config={config_file}"
     first = new_cluster("first", config)
     with first.up("--slots=2"):
         training = Training(first, "t", "--ranks=2", PAUSE_MS=20)

@@ -197,8 +197,10 @@ pub struct RunningProcess {
 }
 
 impl RunningProcess {
-    /// Spawns the command and captures its output.
+    /// Spawns the command and captures its output. If the command starts its own cluster, that
+    /// cluster gets the [long lease](lease).
     pub fn start(command: &mut Command) -> Self {
+        lease::add_long_lease(command);
         let mut child = command
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
@@ -555,10 +557,7 @@ pub fn submit(job: &Path, cluster_path: &Path, overrides: &[&str]) -> RunningPro
 /// Builds a `submit --local --json` command that stores its state in `dir`.
 pub fn submit_local(job: &Path, dir: &Path, overrides: &[&str]) -> Command {
     let job = job.to_str().expect("UTF-8");
-    let mut command = build_cli_command(dir, &["submit", job, "--json", "--local"]);
-    // Unlike the flag, the variable lets the caller add its own `--config`.
-    command.env("COHORT_CONFIG", lease::long_lease_config());
-    with_overrides(command, overrides)
+    with_overrides(build_cli_command(dir, &["submit", job, "--json", "--local"]), overrides)
 }
 
 /// Trains a job without faults and returns the SHA-256 of its weights.
@@ -587,26 +586,10 @@ pub fn cluster_up_with_config(folder: &Path, toml: &str, slots: u32) -> (Running
 pub const KEEP_STOPPED_RANKS: &str = "[worker]\nstopped_rank_timeout = \"0s\"\n";
 
 /// Works like [`cluster_up`], with a custom number of slots.
-///
-/// The cluster gets the [long lease](lease). If `extra_args` name a cluster.toml that the test has
-/// written, the lease is added to that file.
 pub fn cluster_up_with_slots(dir: &Path, slots: u32, extra_args: &[&str]) -> RunningProcess {
     let slots = slots.to_string();
-    let args = [&["--json", "up", "--port", "0", "--slots", &slots], extra_args].concat();
-    let mut command = build_cli_command(dir, &args);
-
-    match extra_args.iter().skip_while(|arg| **arg != "--config").nth(1).map(Path::new) {
-        Some(config) if config.is_file() && !config.starts_with(repo_path("")) => {
-            let toml = std::fs::read_to_string(config).expect("read");
-            std::fs::write(config, lease::with_long_lease(&toml)).expect("written");
-        }
-        Some(_) => {}
-        None => {
-            command.arg("--config").arg(lease::long_lease_config());
-        }
-    }
-
-    let mut process = RunningProcess::start(&mut command);
+    let mut process =
+        spawn_cli(dir, &[&["up", "--port", "0", "--slots", &slots], extra_args].concat());
     process.wait_for("up", |event| event["event"] == "up");
     process
 }

@@ -18,6 +18,7 @@ from playwright.sync_api import expect, sync_playwright
 BINARY, WORK_DIR = sys.argv[1:]
 OPENID_DIR = os.environ["COHORT_TEST_OPENID"]
 AXE_SCRIPT = (Path(sys.prefix) / "axe.min.js").read_text()
+LONG_LEASE = (Path(__file__).parents[1] / "common/long_lease.toml").read_text()
 TIMEOUT_MS = 100_000
 CLIENT_SECRET = "a secret: with + and %"
 with socket.create_server(("127.0.0.1", 0)) as port_probe:
@@ -195,7 +196,7 @@ def check_sign_in_flows(browser, url, pre_roles_link):
 
 
 with ExitStack() as stack:
-    Path(WORK_DIR, "cluster.toml").write_text(CONFIG)
+    Path(WORK_DIR, "cluster.toml").write_text(LONG_LEASE + CONFIG)
     up_args = "--dir cluster --json up --port 0 --config cluster.toml"
     start_process(stack, b'"up"', BINARY, *up_args.split())
     console = cluster("console")[0]

@@ -7,7 +7,6 @@ use serde_json::{Value, json};
 
 use super::check::assert_contains_all;
 use super::{TinyModel, with_mock_libraries};
-use crate::common::lease::with_long_lease;
 use crate::common::{
     RunningProcess, build_cli_command, eventually, invoke_cli, invoke_cli_json, json_lines,
     new_scratch_dir, run, submit, submit_local, weights_digest,
@@ -29,7 +28,7 @@ fn write_job(folder: &Path) -> PathBuf {
 
 fn with_h100<'a>(command: &'a mut Command, folder: &Path) -> &'a mut Command {
     let config = folder.join("gpus.toml");
-    std::fs::write(&config, with_long_lease("[worker]\ngpus = ['H100:80GiB']\n")).expect("written");
+    std::fs::write(&config, "[worker]\ngpus = ['H100:80GiB']\n").expect("written");
     with_mock_libraries(command, folder).env("COHORT_CONFIG", config)
 }
 

@@ -8,7 +8,6 @@ use std::process::Command;
 use serde_json::{Value, json};
 
 use super::{TinyModel, assert_near, with_mock_libraries};
-use crate::common::lease::with_long_lease;
 use crate::common::moto::{MockS3Server, write_s3_config};
 use crate::common::network::enter_network_namespace;
 use crate::common::{
@@ -99,7 +98,7 @@ fn start_cluster(folder: &Path, python: &Path) -> RunningProcess {
 fn start_cluster_with_settings(folder: &Path, settings: &str) -> RunningProcess {
     let config = folder.join("gpus.toml");
     let text = format!("{settings}[worker]\ngpus = {:?}\n", ["Mock:1MiB"; 4]);
-    fs::write(&config, with_long_lease(&text)).expect("written");
+    fs::write(&config, text).expect("written");
     let mut up = command_on_small_gpus(folder, &["--json", "up", "--port", "0", "--slots", "4"]);
     // The worker's self-test needs more memory than it offers.
     up.env("COHORT_CONFIG", config).env_remove("STANDIN_MEMORY_MIB");

@@ -23,6 +23,7 @@ PACKAGES = FOLDER / "site-packages"
 # A fork server's title replaces its command line, which must be long enough.
 PROBE = [SYSTEM_PYTHON, "probe.py", "room-for-the-title"]
 NOBODY = 65534
+LONG_LEASE = (Path(__file__).parents[1] / "common/long_lease.toml").read_text()
 
 
 class Job:
@@ -99,9 +100,10 @@ class Job:
 
 
 @contextlib.contextmanager
-def local_cluster(*options, program=PROGRAM, **popen_options):
+def local_cluster(settings="", program=PROGRAM, **popen_options):
+    (FOLDER / "cluster.toml").write_text(LONG_LEASE + settings)
     cluster = Cluster(program, FOLDER, "--dir", str(FOLDER / "cluster"))
-    with cluster.up("--slots=8", *options, **popen_options):
+    with cluster.up("--slots=8", "--config=cluster.toml", **popen_options):
         yield cluster
 
 
@@ -176,8 +178,7 @@ def files():
 
 
 def estimator():
-    (FOLDER / "sdk.toml").write_text("coordinator.refuse_ignored_protections = false\n")
-    with local_cluster("--config=sdk.toml") as cluster:
+    with local_cluster("coordinator.refuse_ignored_protections = false\n") as cluster:
         os.environ.update(cluster.run_json("env"))
         sys.path[:0] = os.environ["PYTHONPATH"].split(":")
         sys.modules.pop("sitecustomize", None)
@@ -265,8 +266,7 @@ def hardware():
 
 
 def saving():
-    (FOLDER / "cluster.toml").write_text('[worker]\nstop_timeout = "5s"\n')
-    with local_cluster("--config=cluster.toml") as cluster:
+    with local_cluster('[worker]\nstop_timeout = "5s"\n') as cluster:
         for name in ("progressing", "stuck"):
             job = Job(cluster, name).start("", [SYSTEM_PYTHON, "slow_save.py", name])
             job.wait_for_log("training")
