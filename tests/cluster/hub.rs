@@ -217,11 +217,6 @@ fn train_and_export(folder: &Path) -> (String, RepoFiles) {
 }
 
 #[test]
-fn a_hub_model_is_imported_served_and_fine_tuned() {
-    check_hub_import(false);
-}
-
-#[test]
 fn with_roles_a_hub_token_is_a_project_secret() {
     let folder = &*new_scratch_dir();
     let hub = MockHub::start(
@@ -423,7 +418,28 @@ fn a_missing_shard_is_reported_before_any_shard_is_downloaded() {
 
 #[test]
 fn the_sdk_serves_a_model_with_tgi_and_djl_images() {
-    check_hub_import(true);
+    let Some(python) = find_python("COHORT_TEST_SAGEMAKER") else { return };
+    let folder = &*new_scratch_dir();
+    let (native_model, files) = train_and_export(folder);
+    let models = ["org/Tiny", "gated/tiny"].map(|name| (name.to_owned(), files.clone()));
+    let hub = MockHub::start(folder, models.into());
+
+    let dir = folder.join("c");
+    let config = crate::sagemaker::write_sdk_config(&dir);
+    let up_args = ["--json", "up", "--port", "0", "--slots", "2", "--config", &config];
+    let mut cluster = RunningProcess::start(&mut hub.configure(build_cli_command(&dir, &up_args)));
+    cluster.wait_for("up", |event| event["event"] == "up");
+
+    let predict_args =
+        ["predict", &native_model, "--text", "fn step_", "--max-tokens", "8", "--temperature", "0"];
+    let expected = invoke_cli_json(&dir, &predict_args).expect_code(0).last_json();
+    let text = expected.get("text").and_then(Value::as_str).expect("a text");
+
+    let script = repo_path("tests/cluster/sagemaker/text_generation.py");
+    let export_dir = folder.join("exported");
+    let [script, export_dir] = [&script, &export_dir].map(|path| path.to_str().expect("UTF-8"));
+    run_client_script(&python, &dir, &[script, export_dir, &json!(text).to_string()])
+        .expect_code(0);
 }
 
 #[test]
@@ -437,7 +453,8 @@ fn python_serves_models_that_the_engine_does_not_support() {
         .expect_code(0);
 }
 
-fn check_hub_import(with_sdk: bool) {
+#[test]
+fn a_hub_model_is_imported_served_and_fine_tuned() {
     let folder = &*new_scratch_dir();
     let (native_model, files) = train_and_export(folder);
     let mut unsupported_files = files.clone();
@@ -540,8 +557,7 @@ fn check_hub_import(with_sdk: bool) {
     let local_dir = folder.join("local");
     let local_run = run(&mut hub.configure(submit_local(&job, &local_dir, &[]))).expect_code(0);
 
-    let config = crate::sagemaker::write_sdk_config(&dir);
-    let up_args = ["up", "--port", "0", "--slots", "2", "--config", &config];
+    let up_args = ["up", "--port", "0", "--slots", "2"];
     let mut cluster = RunningProcess::start(&mut hub_command(&up_args));
     cluster.wait_for("up", |event| event["event"] == "up");
     let submit =
@@ -568,14 +584,4 @@ fn check_hub_import(with_sdk: bool) {
     let resume = ["resume", "tuned", "--local", "--set", "stop.max_steps=3"];
     run(&mut hub.configure(build_cli_command(&local_dir, &resume))).expect_code(0);
     assert_eq!(hub.take_requests(), "");
-
-    let Some(python) = with_sdk.then(|| find_python("COHORT_TEST_SAGEMAKER")).flatten() else {
-        return;
-    };
-    let script = repo_path("tests/cluster/sagemaker/text_generation.py");
-    let export_dir = folder.join("exported");
-    let [script, export_dir] = [&script, &export_dir].map(|path| path.to_str().expect("UTF-8"));
-    let text = expected.get("text").and_then(Value::as_str).expect("a text");
-    run_client_script(&python, &dir, &[script, export_dir, &json!(text).to_string()])
-        .expect_code(0);
 }
