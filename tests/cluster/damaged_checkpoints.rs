@@ -28,9 +28,9 @@ fn list_sorted(folder: &Path) -> Vec<PathBuf> {
     paths
 }
 
-/// Corrupts, and separately removes, each checkpoint file that starts with `file_prefix`, and
-/// checks that the job recovers each time.
-fn assert_falls_back(ranks: usize, mesh: &[&str], file_prefix: &str) {
+/// Corrupts, and separately removes, each file of the newest checkpoint, and checks that the job
+/// recovers each time.
+fn assert_falls_back(ranks: usize, mesh: &[&str]) {
     let folder = &*new_scratch_dir();
     let job = write_small_job(folder, "");
     let ranks_override = format!("resources.ranks={ranks}");
@@ -46,16 +46,12 @@ fn assert_falls_back(ranks: usize, mesh: &[&str], file_prefix: &str) {
     let newest_checkpoint = list_sorted(&intact_cluster_dir.join("store/jobs/small/checkpoints"))
         .pop()
         .expect("a checkpoint");
-    let mut checkpoint_files = list_sorted(&newest_checkpoint);
+    let checkpoint_files = list_sorted(&newest_checkpoint);
     assert_eq!(
         checkpoint_files.len(),
         ranks + 1,
         "a manifest and a shard of each rank: {checkpoint_files:?}"
     );
-    checkpoint_files.retain(|path| {
-        path.file_name().is_some_and(|it| it.to_string_lossy().starts_with(file_prefix))
-    });
-    assert!(!checkpoint_files.is_empty(), "no file begins with `{file_prefix}`");
 
     for (file, is_missing) in checkpoint_files.iter().flat_map(|file| [(file, false), (file, true)])
     {
@@ -87,26 +83,22 @@ fn assert_falls_back(ranks: usize, mesh: &[&str], file_prefix: &str) {
 }
 
 #[test]
-fn all_five_ranks_fall_back_although_only_some_read_the_damaged_shard() {
-    assert_falls_back(5, &["parallel.zero=1"], "rank-00002");
-}
-
-#[test]
 fn data_parallel_ranks_fall_back_from_any_damaged_file_in_more_rounds() {
-    assert_falls_back(1, &[], "");
-    assert_falls_back(3, &[], "");
-    assert_falls_back(2, &["parallel.zero=1"], "");
-    assert_falls_back(5, &["parallel.zero=1"], "");
-    assert_falls_back(3, &["parallel.zero=2"], "");
-    assert_falls_back(3, &["parallel.zero=3", "parallel.copies=false"], "");
+    assert_falls_back(1, &[]);
+    assert_falls_back(3, &[]);
+    assert_falls_back(2, &["parallel.zero=1"]);
+    // All five ranks must fall back, although only some read a given shard.
+    assert_falls_back(5, &["parallel.zero=1"]);
+    assert_falls_back(3, &["parallel.zero=2"]);
+    assert_falls_back(3, &["parallel.zero=3", "parallel.copies=false"]);
 }
 
 #[test]
 fn model_parallel_ranks_fall_back_from_any_damaged_file_in_more_rounds() {
-    assert_falls_back(2, &["parallel.pipeline=2", "parallel.copies=false"], "");
-    assert_falls_back(2, &["parallel.tensor=2", "parallel.copies=false"], "");
-    assert_falls_back(4, &["parallel.pipeline=2"], "");
-    assert_falls_back(4, &["parallel.pipeline=2", "parallel.tensor=2"], "");
-    assert_falls_back(4, &["parallel.pipeline=2", "parallel.zero=3"], "");
-    assert_falls_back(4, &["parallel.tensor=2", "parallel.zero=1"], "");
+    assert_falls_back(2, &["parallel.pipeline=2", "parallel.copies=false"]);
+    assert_falls_back(2, &["parallel.tensor=2", "parallel.copies=false"]);
+    assert_falls_back(4, &["parallel.pipeline=2"]);
+    assert_falls_back(4, &["parallel.pipeline=2", "parallel.tensor=2"]);
+    assert_falls_back(4, &["parallel.pipeline=2", "parallel.zero=3"]);
+    assert_falls_back(4, &["parallel.tensor=2", "parallel.zero=1"]);
 }
