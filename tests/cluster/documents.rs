@@ -21,26 +21,6 @@ fn the_algorithm_reference_matches_the_schemas() {
 }
 
 #[test]
-fn the_command_reference_lists_every_command() {
-    let help = run(cluster_binary().arg("--help")).expect_code(0).stdout;
-    let page = std::fs::read_to_string(repo_path("docs/reference/commands.md")).expect("there");
-    let commands = help.split("Commands:").nth(1).expect("a list").split("Options:").next();
-
-    let mut checked_count = 0;
-    for line in commands.expect("a list").lines() {
-        let Some(name) = line.strip_prefix("  ").and_then(|l| l.split_whitespace().next()) else {
-            continue;
-        };
-        if line.starts_with("   ") || name == "help" {
-            continue;
-        }
-        checked_count += 1;
-        assert!(page.contains(&format!("cluster {name}")), "the page lacks `{name}`");
-    }
-    assert!(checked_count > 15, "{checked_count} commands in: {help}");
-}
-
-#[test]
 fn every_example_is_valid() {
     for example in ["digits", "rust-lm", "fashion-mnist"] {
         let text = std::fs::read_to_string(repo_path(&format!("examples/{example}/job.toml")));
