@@ -32,11 +32,6 @@ fn run_store_script(script: &str, arguments: &[&str]) {
 }
 
 #[test]
-fn boto3_uses_a_gcs_store_as_the_cluster_bucket() {
-    run_store_script("stores", &["google", "--only", "objects"]);
-}
-
-#[test]
 fn a_gcs_store_works_from_training_through_backup_and_restore() {
     run_store_script("stores", &["google"]);
 }
