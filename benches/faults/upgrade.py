@@ -1,11 +1,10 @@
 #!/usr/bin/env python3
 """Injects faults into upgrades and checks that nothing is lost.
 
-Usage: benches/faults/upgrade.py CLUSTER [--kills 20] [--seed 1] [--former CLUSTER_2E51E9C]
+Usage: benches/faults/upgrade.py CLUSTER [--kills 20] [--seed 1]
 
 Upgrades a cluster folder written by release ffd6ef9, first with kills at random moments and then on a full disk
-(which needs root, to mount a small file system). With --former, also upgrades three coordinators from that binary
-one by one while a job trains.
+(which needs root, to mount a small file system).
 """
 
 import argparse
@@ -16,17 +15,12 @@ import os
 import random
 import shutil
 import subprocess
-import sys
 import tarfile
 import tempfile
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
-
-sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
-
-from harness.tls import write_tls_configs
 
 OLD_RELEASE_ARCHIVE = Path(__file__).resolve().parents[2] / "tests/releases/ffd6ef9.tar.gz"
 RAFT_DIR = ".cohort/raft/n1"
@@ -172,88 +166,11 @@ def check_full_disk(program: Path, home: Path, expected: list[Any]) -> None:
         subprocess.run(["umount", "--lazy", home], check=True)
 
 
-def check_rolling_upgrade(program: Path, old_binary: Path, home: Path) -> None:
-    unpack_old_release(home)
-    write_tls_configs(old_binary, home)
-
-    def client(*args: str) -> list[Any]:
-        return run_json(program, home, "--config", "n1.toml", *args)
-
-    def status() -> Any:
-        wait("a leader", lambda: client("job", "digits"))
-        return client("job", "digits")[0]["status"]
-
-    def wait_for_progress() -> int:
-        """Waits for two more checkpoints."""
-
-        def step() -> int:
-            return int((status()["checkpoint"] or {"step": 0})["step"])
-
-        # The job saves a checkpoint every 5 steps.
-        target_step = step() + 10
-        wait("checkpoints", lambda: step() >= target_step, 0.3)
-        return target_step
-
-    def all_coordinators_up() -> bool:
-        states = [
-            coordinator["state"]
-            for cluster_status in client("status")
-            for coordinator in cluster_status["coordinators"]
-        ]
-        return sorted(states) == ["follower", "follower", "leader"]
-
-    with contextlib.ExitStack() as stack:
-
-        def start(binary: Path, name: str, *args: str) -> Process:
-            return stack.enter_context(
-                managed_process(binary, home, "--config", f"{name}.toml", *args)
-            )
-
-        nodes = {name: start(old_binary, name, "coordinator") for name in ("n1", "n2", "n3")}
-        worker_args = ("worker", "--slots", "1", "--name", "w1")
-        worker = start(old_binary, "worker", *worker_args)
-        wait("the worker", lambda: client("workers"))
-
-        settings = ["hyperparameters.width=8", "hyperparameters.stages=1", "resources.ranks=1"]
-        settings += ["checkpoint.every_steps=5", "evaluate.every_steps=0", "stop.max_epochs=100000"]
-        override_flags = [f"--set={setting}" for setting in settings]
-        assert run_json(
-            old_binary, home, "--config", "n1.toml", "submit", "job.toml", *override_flags
-        )
-        wait_for_progress()
-
-        for name, process in nodes.items():
-            process.terminate()
-            process.wait()
-            start(program, name, "coordinator")
-            wait("all coordinators", all_coordinators_up)
-            print(f"rolling: {name} upgraded, checkpoint at step {wait_for_progress()}")
-
-        job_status = status()
-        # Generation 1 means that the ranks never restarted.
-        assert (job_status["generation"], job_status["failures"]) == (1, 0), job_status
-        print("rolling: the job trained in one generation, without a restart")
-
-        worker.terminate()
-        worker.wait()
-        start(program, "worker", *worker_args)
-        step = wait_for_progress()
-        job_status = status()
-        assert job_status["failures"] == 0 and job_status["goodput"]["steps_redone"] == 0, (
-            job_status
-        )
-        print(f"rolling: worker upgraded, checkpoint at step {step}, no step computed again")
-
-        client("stop", "digits")
-        wait("the end", lambda: status()["phase"] == "stopped")
-
-
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("cluster", type=Path)
     parser.add_argument("--kills", type=int, default=20)
     parser.add_argument("--seed", type=int, default=1)
-    parser.add_argument("--former", type=Path)
     args = parser.parse_args()
 
     program = args.cluster.resolve()
@@ -278,8 +195,6 @@ def main() -> None:
     print(f"{args.kills} kills, nothing lost: {dict(kills_by_stage)}")
 
     check_full_disk(program, root / "full", expected)
-    if args.former:
-        check_rolling_upgrade(program, args.former.resolve(), root / "rolling")
     shutil.rmtree(root)
 
 

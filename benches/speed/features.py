@@ -72,8 +72,7 @@ FEAST_REQUEST = (
 class PartitionableCluster(ReplicatedCluster):
     """A cluster whose coordinators talk to each other through proxies. Client and store traffic is direct."""
 
-    def __init__(self, program: str, folder: Path, first_binary: str) -> None:
-        self.programs = [first_binary, program, program]
+    def __init__(self, program: str, folder: Path) -> None:
         self.relayed = set[int]()
         self.is_reachable = {node: threading.Event() for node in (1, 2, 3)}
         super().__init__(program, folder)
@@ -90,7 +89,6 @@ class PartitionableCluster(ReplicatedCluster):
                 return f"{match[1]}{self.start_proxy(int(match[3]), (node, int(match[2])))}"
 
             config.write_text(re.sub(member_pattern, replace_with_proxy, config.read_text()))
-        self.program = self.programs[node - 1]
         return super().start(key, node, *cli_args)
 
     def start_proxy(self, port: int, nodes: tuple[int, int]) -> int:
@@ -395,16 +393,13 @@ def main() -> None:
     for name, default in (numbers | {"writes": 100_000, "kills": 20}).items():
         parser.add_argument(f"--{name}", type=int, default=default, help=f"default: {default}")
     parser.add_argument("--without-feast", action="store_true")
-    parser.add_argument("--former", type=Path, help="another program for coordinator 1 of `kills`")
     args = parser.parse_args()
 
-    program, first_binary = (
-        str(it.resolve()) for it in (args.cluster, args.former or args.cluster)
-    )
+    program = str(args.cluster.resolve())
     with tempfile.TemporaryDirectory(prefix="cohort-features.") as folder:
         root = Path(folder)
         cluster = (
-            PartitionableCluster(program, root, first_binary)
+            PartitionableCluster(program, root)
             if args.what == "kills"
             else ReplicatedCluster(program, root)
         )

@@ -1,9 +1,6 @@
 //! Regression tests for isolation gaps. A gap is a way for one project to access another project or
 //! the host. There is a test for each gap that SECURITY.md lists as closed.
 //!
-//! Release a4043d3 has the eight gaps below. Against that release, each test fails at the assertion
-//! that exposes the leak:
-//!
 //! | gap | test |
 //! |---|---|
 //! | 1. `default` can read every unclaimed bucket | `buckets::the_default_project_reads_neither_an_unclaimed_bucket_nor_a_backup` |
@@ -17,13 +14,6 @@
 //! | 7. All notebooks share an origin | `names::one_app_cannot_access_another_from_the_browser` |
 //! | 8. Knowing a hash grants access | `sources::identical_sources_and_models_are_isolated_between_projects` |
 //! | and webhooks reach the leader's loopback | `webhooks::a_webhook_goes_only_to_the_addresses_that_an_administrator_allows` |
-//!
-//! To reproduce the failures, build that release, put its binary where every user can read it, and
-//! run as root:
-//!
-//! ```sh
-//! FORMER=/opt/a4043d3/cluster COHORT_TEST_PROGRAM=$PWD/tests/cluster/tenant_isolation/previous-release bash tests/run --only tenant_isolation::TEST
-//! ```
 mod buckets;
 mod built_in;
 mod hosts;
