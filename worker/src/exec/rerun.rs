@@ -3,7 +3,8 @@
 //! A rerun of changed code works in a copy of that code, with links to the other files of the
 //! user's folder. An overlay on that folder catches the writes through these links, and the folders
 //! that the user's own symlinks lead to get overlays too. If the host allows no overlay, copies
-//! replace the links. A project's user who cannot write to the folder needs neither.
+//! replace the links. A project's user who cannot write to the folder needs neither. A symlink that
+//! can be protected in neither way refuses the rerun.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File, Metadata};
@@ -31,6 +32,10 @@ const START_FILE: &str = "start.json";
 const MAX_START_BYTES: u64 = 256 << 20;
 /// Without an overlay, linked files are copied up to this size.
 const MAX_COPIED_BYTES: u64 = 4 << 30;
+/// Folders outside the user's folder are searched for further symlinks up to this many entries.
+const MAX_LINKED_ENTRIES: usize = 2_000_000;
+/// Folders that a program does not write through, and whose symlinks are not followed.
+const UNSEARCHED_FOLDERS: [&str; 2] = [".git", ".cohort"];
 /// Files that mark a build cache or a virtual environment.
 const TOOL_FOLDER_MARKERS: [&str; 2] = ["CACHEDIR.TAG", "pyvenv.cfg"];
 
@@ -74,12 +79,14 @@ impl RerunFolders {
         lock_file.lock()?;
 
         let links = self.find_links();
-        let is_read_only = self.is_jailed && access(&self.user_folder, AccessFlags::W_OK).is_err();
+        let is_read_only = self.is_jailed && !is_writable(&self.user_folder);
         let mut linked_folders = Vec::new();
         if !is_read_only && !links.is_empty() {
+            let targets = self.find_link_targets(&links, MAX_LINKED_ENTRIES)?;
             if self.mount_overlay(&self.user_folder, &self.changes_dir)? {
-                linked_folders = self.protect_link_targets()?;
+                linked_folders = self.protect_link_targets(&targets)?;
             } else {
+                refuse_writable_folders(&targets)?;
                 self.replace_with_copies(&links, MAX_COPIED_BYTES)?;
             }
         }
@@ -100,59 +107,99 @@ impl RerunFolders {
         self.passthrough_dirs.iter().filter_map(|path| path.canonicalize().ok()).collect()
     }
 
-    /// Catches the writes through symlinks that lead out of the user's folder. A target that cannot
-    /// have an overlay becomes read-only. Returns the folders that have one.
-    fn protect_link_targets(&self) -> io::Result<Vec<PathBuf>> {
+    /// Returns the folders that all processes must see as they are.
+    fn shared_dirs(&self) -> Vec<PathBuf> {
+        let mut shared_dirs = self.resolved_passthrough_dirs();
+        shared_dirs.extend(SYSTEM_DIRS.map(PathBuf::from));
+        shared_dirs.extend(self.source_dir.canonicalize().ok());
+        shared_dirs.extend(self.changes_dir.canonicalize().ok());
+        shared_dirs
+    }
+
+    /// Returns the folders that a mount for a symlink's target must not hide.
+    fn unhideable_dirs(&self) -> Vec<PathBuf> {
+        let mut dirs = self.shared_dirs();
+        dirs.extend(self.user_folder.canonicalize().ok());
+        dirs.extend(std::env::temp_dir().canonicalize().ok());
+        dirs
+    }
+
+    /// Returns the paths outside the user's folder that `links` lead to, through any number of
+    /// symlinks. Fails if one of them cannot be protected.
+    fn find_link_targets(&self, links: &[PathBuf], max_entries: usize) -> io::Result<Vec<PathBuf>> {
+        let Ok(folder) = self.user_folder.canonicalize() else { return Ok(Vec::new()) };
+        let shared_dirs = self.shared_dirs();
+        let unhideable_dirs = self.unhideable_dirs();
+        let temp_dir = std::env::temp_dir().canonicalize().unwrap_or_default();
+
+        let mut targets: BTreeSet<PathBuf> = BTreeSet::new();
+        let mut remaining_entries = max_entries;
+        let mut pending_links = Vec::from_iter(links.iter().map(|name| folder.join(name)));
+        while let Some(link) = pending_links.pop() {
+            let Ok(target) = link.canonicalize() else { continue };
+            let is_shared =
+                target == temp_dir || shared_dirs.iter().any(|dir| target.starts_with(dir));
+            if is_shared || target.ancestors().any(|path| targets.contains(path)) {
+                continue;
+            }
+
+            let is_outside = !target.starts_with(&folder);
+            let hidden_dir = unhideable_dirs.iter().find(|dir| dir.starts_with(&target));
+            if is_outside && let Some(hidden_dir) = hidden_dir {
+                let found = format!("contains `{}`", hidden_dir.display());
+                return Err(unprotected_link_error(&link, &target, &found));
+            }
+
+            let limit = if is_outside { remaining_entries } else { usize::MAX };
+            let Some((symlinks, entry_count)) = find_symlinks(&target, &shared_dirs, limit) else {
+                let found = format!("brings the linked folders to over {max_entries} entries");
+                return Err(unprotected_link_error(&link, &target, &found));
+            };
+            if is_outside {
+                remaining_entries -= entry_count;
+            }
+            pending_links.extend(symlinks);
+            targets.insert(target);
+        }
+
+        targets.retain(|target| !target.starts_with(&folder));
+        Ok(Vec::from_iter(targets))
+    }
+
+    /// Catches the writes to `targets`. A target that cannot have an overlay becomes read-only.
+    /// Returns the folders that have one.
+    fn protect_link_targets(&self, targets: &[PathBuf]) -> io::Result<Vec<PathBuf>> {
         let mut linked_folders = Vec::new();
-        for target in self.find_link_targets()? {
+        for path in self.choose_mount_points(targets) {
             let changes_dir = linked_changes_dir(&self.changes_dir, linked_folders.len());
-            if target.is_dir() && self.mount_overlay(&target, &changes_dir)? {
-                linked_folders.push(target);
+            if path.is_dir() && self.mount_overlay(&path, &changes_dir)? {
+                linked_folders.push(path);
             } else {
-                namespace::make_read_only(&target)?;
+                namespace::make_read_only(&path)?;
             }
         }
         Ok(linked_folders)
     }
 
-    /// Returns the outermost paths outside the user's folder that its symlinks lead to. A file's
-    /// folder stands for it where possible, because a dataset may have a link for every file.
-    fn find_link_targets(&self) -> io::Result<Vec<PathBuf>> {
-        let folder = self.user_folder.canonicalize()?;
-        let mut exempt_dirs = self.resolved_passthrough_dirs();
-        exempt_dirs.extend(SYSTEM_DIRS.map(PathBuf::from));
-        exempt_dirs.extend(self.source_dir.canonicalize().ok());
-        exempt_dirs.extend(self.changes_dir.canonicalize().ok());
-        let temp_dir = std::env::temp_dir();
+    /// Returns the outermost paths that cover `targets`. A file's folder stands for it where
+    /// possible, because a dataset may have a link for every file.
+    fn choose_mount_points(&self, targets: &[PathBuf]) -> Vec<PathBuf> {
+        let unhideable_dirs = self.unhideable_dirs();
+        let can_cover = |path: &Path| !unhideable_dirs.iter().any(|dir| dir.starts_with(path));
 
-        let is_skipped = |name: &Path| {
-            let path = folder.join(name);
-            name.ends_with(".git") || is_tool_folder(&path) || exempt_dirs.contains(&path)
-        };
-        // A mount must not hide the user's folder, or a folder that other processes share.
-        let can_cover = |path: &Path| {
-            let overlaps = |other: &PathBuf| path.starts_with(other) || other.starts_with(path);
-            !overlaps(&folder) && !exempt_dirs.iter().any(overlaps) && !temp_dir.starts_with(path)
-        };
-
-        let mut targets = BTreeSet::new();
-        let entries = list_entries(&folder, PathBuf::new(), &is_skipped);
-        for (name, _) in entries.iter().filter(|(_, metadata)| metadata.is_symlink()) {
-            let Ok(target) = folder.join(name).canonicalize() else { continue };
-            if !can_cover(&target) {
-                continue;
-            }
+        let mut paths: BTreeSet<PathBuf> = BTreeSet::new();
+        for target in targets {
             if target.is_dir() {
-                targets.insert(target);
+                paths.insert(target.clone());
             } else if target.is_file() {
                 let parent = target.parent().filter(|parent| can_cover(parent));
-                targets.insert(parent.unwrap_or(&target).to_owned());
+                paths.insert(parent.unwrap_or(target.as_path()).to_path_buf());
             }
         }
 
-        let mut targets = Vec::from_iter(targets);
-        targets.dedup_by(|inner, outer| inner.starts_with(&*outer));
-        Ok(targets)
+        let mut paths = Vec::from_iter(paths);
+        paths.dedup_by(|inner, outer| inner.starts_with(&*outer));
+        paths
     }
 
     /// Returns false if the host allows no overlay on `folder`.
@@ -194,9 +241,21 @@ impl RerunFolders {
             is_tool_folder(&path) || passthrough_dirs.contains(&path)
         };
         let links = Vec::from_iter(links.iter().filter(|name| !stays_linked(name.as_path())));
-        let entries = Vec::from_iter(
+        let mut entries = Vec::from_iter(
             links.iter().flat_map(|name| list_entries(&folder, name.to_path_buf(), &stays_linked)),
         );
+
+        // A symlink to a writable file outside the folder becomes a copy of that file.
+        for (name, metadata) in &mut entries {
+            if metadata.is_symlink()
+                && let Ok(target) = folder.join(name.as_path()).canonicalize()
+                && !target.starts_with(&folder)
+                && target.is_file()
+                && is_writable(&target)
+            {
+                *metadata = target.metadata()?;
+            }
+        }
 
         let bytes: u64 = entries.iter().map(|(_, metadata)| metadata.len()).sum();
         if bytes > max_bytes {
@@ -294,6 +353,67 @@ impl RerunFolders {
             )
         }))
     }
+}
+
+/// Returns the symlinks below `root`, and the number of entries that it searched. Returns `None` if
+/// there are more than `max_entries`. Reads no file's metadata, because a dataset may have millions.
+fn find_symlinks(
+    root: &Path,
+    shared_dirs: &[PathBuf],
+    max_entries: usize,
+) -> Option<(Vec<PathBuf>, usize)> {
+    let mut symlinks = Vec::new();
+    let mut entry_count = 0;
+    let mut pending_dirs = vec![root.to_path_buf()];
+    while let Some(dir) = pending_dirs.pop() {
+        let is_unsearched = UNSEARCHED_FOLDERS.iter().any(|name| dir.ends_with(name));
+        if is_unsearched || is_tool_folder(&dir) || shared_dirs.contains(&dir) {
+            continue;
+        }
+
+        for entry in fs::read_dir(&dir).into_iter().flatten().flatten() {
+            entry_count += 1;
+            if entry_count > max_entries {
+                return None;
+            }
+            let Ok(file_type) = entry.file_type() else { continue };
+            if file_type.is_symlink() {
+                symlinks.push(entry.path());
+            } else if file_type.is_dir() {
+                pending_dirs.push(entry.path());
+            }
+        }
+    }
+    Some((symlinks, entry_count))
+}
+
+fn unprotected_link_error(link: &Path, target: &Path, found: &str) -> io::Error {
+    io::Error::other(format!(
+        "the rerun could change your files through the symlink `{}`, because `{}` {found}: point \
+         the symlink to the subfolder that the program needs, or remove it and use --data",
+        link.display(),
+        target.display()
+    ))
+}
+
+/// Fails if this process could change anything in a folder among `targets`, other than a tool's.
+fn refuse_writable_folders(targets: &[PathBuf]) -> io::Result<()> {
+    for target in targets.iter().filter(|target| target.is_dir() && !is_tool_folder(target)) {
+        let entries = list_entries(target, PathBuf::new(), &|_| false);
+        if entries.iter().any(|(name, _)| is_writable(&target.join(name))) {
+            return Err(io::Error::other(format!(
+                "this host allows no overlay mount, so the rerun could change your files through a \
+                 symlink to `{}`; expected a read-only folder: make it read-only, or remove the \
+                 symlink and use --data",
+                target.display()
+            )));
+        }
+    }
+    Ok(())
+}
+
+fn is_writable(path: &Path) -> bool {
+    access(path, AccessFlags::W_OK).is_ok()
 }
 
 /// Returns the folder with the overlay of the linked folder number `index`.
@@ -411,13 +531,55 @@ mod tests {
         fs::create_dir(root.join("images"))?;
         fs::write(root.join("images/a.png"), "mine")?;
         fs::write(root.join("notes.txt"), "mine")?;
-        let targets = ["results", "results/old", "images/a.png", "notes.txt", "", "/dev/null"];
+        fs::create_dir(root.join("nested"))?;
+        symlink(root.join("nested"), root.join("results/old/link"))?;
+        symlink(root.join("results"), root.join("nested/cycle"))?;
+        let targets = ["results", "results/old", "images/a.png", "notes.txt", "mine", "/dev/null"];
         for (index, target) in targets.into_iter().enumerate() {
             symlink(root.join(target), folders.user_folder.join(format!("data/link-{index}")))?;
         }
 
-        let expected = ["images", "notes.txt", "results"].map(|name| root.join(name));
-        assert_eq!(folders.find_link_targets()?, expected);
+        let targets = folders.find_link_targets(&folders.find_links(), MAX_LINKED_ENTRIES)?;
+        let expected = ["images", "nested", "notes.txt", "results"].map(|name| root.join(name));
+        assert_eq!(folders.choose_mount_points(&targets), expected);
+        Ok(())
+    }
+
+    #[test]
+    fn a_symlink_that_cannot_be_protected_is_refused() -> io::Result<()> {
+        let temp_dir = tempfile::tempdir()?;
+        let root = temp_dir.path().canonicalize()?;
+        let folders = linked_folders(&root)?;
+        let links = folders.find_links();
+        fs::create_dir_all(root.join("results/old"))?;
+        symlink(root.join("results"), folders.user_folder.join("data/results"))?;
+
+        let error = folders.find_link_targets(&links, 0).expect_err("too many entries");
+        assert!(error.to_string().contains("over 0 entries"), "{error}");
+
+        let targets = folders.find_link_targets(&links, 1)?;
+        let error = refuse_writable_folders(&targets).expect_err("writable");
+        assert!(error.to_string().contains("make it read-only"), "{error}");
+
+        symlink("../..", folders.user_folder.join("data/parent"))?;
+        let error = folders.find_link_targets(&links, 1).expect_err("a parent");
+        assert!(error.to_string().contains("data/parent"), "{error}");
+        Ok(())
+    }
+
+    #[test]
+    fn a_rerun_without_an_overlay_copies_a_linked_file() -> io::Result<()> {
+        let root = tempfile::tempdir()?;
+        let folders = linked_folders(root.path())?;
+        let notes = root.path().join("notes.txt");
+        fs::write(&notes, "mine")?;
+        symlink(&notes, folders.user_folder.join("data/notes.txt"))?;
+
+        folders.replace_with_copies(&folders.find_links(), MAX_COPIED_BYTES)?;
+        let copy = folders.source_dir.join("data/notes.txt");
+        assert_eq!(fs::read_to_string(&copy)?, "mine");
+        fs::write(&copy, "rerun")?;
+        assert_eq!(fs::read_to_string(&notes)?, "mine");
         Ok(())
     }
 }
