@@ -57,13 +57,13 @@ pub(super) async fn check_workload(
 
 /// Fails unless every channel is known to be unchanged.
 pub(super) fn require_unchanged(name: &Name, changes: DataChanges) -> Result<(), Status> {
-    let problems = [changes.changed, changes.unchecked].concat();
-    if problems.is_empty() {
-        return Ok(());
-    }
+    let remedy = match (changes.changed.is_empty(), changes.unchecked.is_empty()) {
+        (true, true) => return Ok(()),
+        (true, false) => "if you know that the data are the same,",
+        (false, _) => "restore the data, or",
+    };
+    let problems = [changes.changed, changes.unchecked].concat().join("; ");
     Err(Status::failed_precondition(format!(
-        "cannot resume `{name}`: {}; restore the data where the coordinators can read them, or \
-         use `cluster resume` with --allow-changed-data",
-        problems.join("; ")
+        "cannot resume `{name}`: {problems}; {remedy} use `cluster resume` with --allow-changed-data"
     )))
 }

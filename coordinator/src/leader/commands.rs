@@ -516,7 +516,8 @@ fn check_first_member(records: &Records, apply: &ApplyRequest) -> Result<(), Sta
     }
     Err(Status::failed_precondition(format!(
         "roles are off, so the jobs of user `{}` could read the cluster's token: an administrator \
-         must first run `cluster roles on`, or pass --without-roles to `cluster user`",
+         must first run `cluster roles on`, or pass --without-roles to `cluster user` or \
+         `cluster team apply`",
         apply.name
     )))
 }

@@ -199,9 +199,8 @@ impl Launcher<'_> {
             self.print_earlier_result(&spec, &run.id, run.model.as_ref()).await?;
             return Ok(None);
         }
-        // The data were compared above, together with the settings.
         let request = AdoptRequest {
-            allow_changed_data: true,
+            allow_changed_data: skips_leader_check(&spec),
             ..AdoptRequest::new(store::nonce(), run, spec)
         };
         adopt_run(self.client, run, request).await.map(Some)
@@ -241,8 +240,8 @@ impl Launcher<'_> {
             }
             Phase::Stopped | Phase::Failed => {
                 let changed_spec = (!is_same_job(&record.spec, &spec)).then(|| spec.clone());
-                // `check_unchanged` has compared the data.
-                self.client.resume_with_data_choice(&id, changed_spec, true).await?;
+                let allow_changed_data = skips_leader_check(&spec);
+                self.client.resume_with_data_choice(&id, changed_spec, allow_changed_data).await?;
                 record = self.client.workload(spec.kind(), &id).await?;
                 generation
             }
@@ -395,4 +394,10 @@ fn is_same_job(old_spec: &WorkloadSpec, new_spec: &WorkloadSpec) -> bool {
         return false;
     };
     *old_spec == JobSpec { experiment: None, origin: old_spec.origin.clone(), ..new_spec.clone() }
+}
+
+/// Returns whether the leader would repeat the comparison of data that [`Launcher::check_unchanged`]
+/// has made. It compares only the data of commands.
+fn skips_leader_check(spec: &WorkloadSpec) -> bool {
+    matches!(spec, WorkloadSpec::Command(command) if !command.channels.is_empty())
 }
