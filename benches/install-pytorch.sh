@@ -9,7 +9,7 @@ python3 -m venv "$venv"
 pip() { "$venv/bin/pip" install -q --disable-pip-version-check --no-warn-conflicts "$@"; }
 # `tests/run` has uv, which is faster.
 [ -x "${UV:-}" ] && pip() { "$UV" pip install -q --python "$venv/bin/python" "$@"; }
-pip --no-deps torch==2.15.0 nvidia-cuda-runtime==13.2.86 nvidia-cuda-cupti==13.2.86
+pip --no-deps torch==2.16.0 nvidia-cuda-runtime==13.2.86 nvidia-cuda-cupti==13.2.86
 pip filelock typing-extensions -U setuptools sympy networkx jinja2 fsspec numpy safetensors
 
 # PyTorch is linked against another 3 GB of GPU libraries, which it does not call without a GPU. Replace them

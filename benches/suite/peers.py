@@ -30,13 +30,15 @@ PEERS = {
     ],
     "tables": [
         "pandas==3.1.*",
-        "scikit-learn==1.9.*",
+        "scikit-learn==1.10.*; python_version>='3.12'",
+        "scikit-learn==1.9.*; python_version<'3.12'",
         "faiss-cpu==1.16.*",
-        "myfm==0.4.*",
+        "myfm==0.5.*",
         "fasttext-numpy2==0.10.*",
-        "xgboost-cpu==3.2.*",
+        "xgboost-cpu==3.5.*; python_version>='3.12'",
+        "xgboost-cpu==3.2.*; python_version<'3.12'",
         "mosec==0.9.*",
-        "fastapi==0.170.*",
+        "fastapi==0.173.*",
     ],
     "automl": [
         "autogluon.tabular[lightgbm,catboost,xgboost,fastai]==1.6.*",
@@ -44,7 +46,7 @@ PEERS = {
     ],
     "feast": ["feast==0.69.*"],
     "evidently": ["evidently==0.7.*"],
-    "mlflow": ["mlflow==3.18.*"],
+    "mlflow": ["mlflow==3.19.*"],
     "engines": ["pyspark", "ray"],
     "loaders": ["litdata==0.2.78", "mosaicml-streaming==0.13.0"],
 }
@@ -58,7 +60,7 @@ SUPPORT_PACKAGES = {
         "pyarrow",
         "scipy",
         "sentencepiece",
-        "timm==1.0.*",
+        "timm==1.1.*",
         *TELEMETRY_PACKAGES,
     ],
     "tables": [

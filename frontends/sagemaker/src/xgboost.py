@@ -226,6 +226,10 @@ class Report(xgboost.callback.TrainingCallback):
 def fit(given, data, types, former, job=None, done=0, name=MODEL):
     """Trains and saves a model. Returns it with its metrics, and those of the last round."""
     parameters = {name: value for name, value in given.items() if name not in boosting.OWN}
+    # These apply only to `dart`, but newer versions of XGBoost would drop the trees of `gbtree` too.
+    if given.get("booster") != "dart":
+        for parameter in ("rate_drop", "skip_drop", "one_drop"):
+            parameters.pop(parameter, None)
     metrics = boosting.metrics_of(given)
     own = [name for name in metrics if name in boosting.CUSTOM]
     if metrics:

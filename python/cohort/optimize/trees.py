@@ -38,6 +38,8 @@ def ensemble(booster: xgboost.Booster) -> tuple[dict[str, Any], str]:
     if booster_config["name"] == "gblinear":
         raise OptimizationError("found a linear Booster, expected trees")
     model = booster_config.get("gbtree", booster_config)["model"]
+    # Depending on the version, the weights of DART are next to the model or in it.
+    tree_weights = booster_config.get("weight_drop") or model.get("weight_drop")
 
     # The base score's encoding depends on the version and the objective, so derive it from a prediction.
     all_missing_row = xgboost.DMatrix(numpy.full((1, booster.num_features()), numpy.nan))
@@ -50,7 +52,7 @@ def ensemble(booster: xgboost.Booster) -> tuple[dict[str, Any], str]:
             raise OptimizationError(
                 "found trees with categorical splits or vector leaves, which ONNX does not support"
             )
-        weight = booster_config["weight_drop"][tree_id] if "weight_drop" in booster_config else 1
+        weight = tree_weights[tree_id] if tree_weights else 1
 
         # A queue of (node, whether an all-missing row reaches it). Pruned nodes are never visited.
         nodes = [(0, True)]

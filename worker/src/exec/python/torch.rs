@@ -19,10 +19,10 @@ const MIN_COMPUTE_CAPABILITY: f32 = 7.5;
 /// The last PyTorch build for CUDA 12.
 pub(super) const CUDA_12_BACKEND: &str = "cu126";
 /// The PyTorch release in Cohort's package lists, which has no build for CUDA 12.
-pub(super) const DEFAULT_PIN: &str = "torch==2.15.0";
+pub(super) const DEFAULT_PIN: &str = "torch==2.16.0";
 /// Also allows the last release for CUDA 12. It is a range, because a mirror or an offline host's
-/// package folder may have only one of the two releases.
-pub(super) const CUDA_12_PIN: &str = "torch>=2.14.1,<=2.15.0";
+/// package folder may have only one of these releases.
+pub(super) const CUDA_12_PIN: &str = "torch>=2.14.1,<=2.16.0";
 
 /// The file in an environment that records the [`host_kind`] its build was chosen for.
 const HOST_KIND_FILE: &str = "cohort-torch.txt";
