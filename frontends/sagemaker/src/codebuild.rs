@@ -21,6 +21,8 @@ use crate::values::{get_str, to_epoch_seconds, to_record_id, to_record_name};
 const LONG_POLL_WINDOW_MS: u64 = 20_000;
 /// The field of the artifact's request that holds the project.
 const PROJECT_FIELD: &str = "codebuild";
+/// The module whose requirements hold the parser for `buildspec.yml`.
+const BUILDSPEC_PACKAGES: &str = "build.codebuild";
 
 pub(crate) async fn answer(call: OperationCall<'_>) -> Result<Value> {
     let OperationCall { api, caller, operation, request } = call;
@@ -122,6 +124,7 @@ async fn start_build(api: &ApiContext, record: RecordOf<Artifact>) -> Result<Val
         )
     };
     spec.origin.ignored_settings = record.ignored_settings;
+    spec.add_packages(BUILDSPEC_PACKAGES);
 
     let id = format!("{}:{}", get_str(project, "name"), api.client.submit(&spec).await?.id);
     let build = json!({ "id": id, "projectName": project["name"], "buildStatus": "IN_PROGRESS" });

@@ -10,7 +10,7 @@ import tempfile
 from pathlib import Path
 
 from ..files import InputError, decode_text
-from . import BuildError, codebuild, dockerfile
+from . import BuildError, dockerfile
 from .buildah import Buildah
 from .registry import Registry
 
@@ -133,6 +133,9 @@ def main(scratch: Path) -> None:
     os.umask(0o022)
     # `sm-docker build` sends its context as a zip file in the `source` channel.
     if source := os.environ.get("CLUSTER_DATA_SOURCE"):
+        # This module imports PyYAML, which other builds do not install.
+        from . import codebuild
+
         (scratch / "source").mkdir()
         os.chdir(scratch / "source")
         args = parse_arguments(codebuild.unpack(Path(source), Path()))

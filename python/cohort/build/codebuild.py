@@ -6,6 +6,8 @@ import shlex
 import zipfile
 from pathlib import Path
 
+import yaml  # type: ignore[import-untyped, unused-ignore]
+
 from ..files import decode_text
 from . import BuildError
 
@@ -13,6 +15,15 @@ MAX_SOURCE_BYTES = 50 << 30
 BUILD_COMMAND_PREFIX = "docker build -t $IMAGE_REPO_NAME:$IMAGE_TAG "
 # Builds need no login, and images go straight to the registry.
 IGNORED_COMMANDS = re.compile(r"echo\b|\$\(aws ecr get-login |docker (tag|push) ")
+
+
+def list_commands(buildspec: str) -> list[str]:
+    """Returns the commands of all phases, or nothing if the text is no buildspec."""
+    try:
+        phases = yaml.safe_load(buildspec)["phases"]
+        return [str(command) for phase in phases.values() for command in phase["commands"]]
+    except (yaml.YAMLError, AttributeError, KeyError, TypeError):
+        return []
 
 
 def unpack(source: Path, folder: Path) -> list[str]:
@@ -32,8 +43,7 @@ def unpack(source: Path, folder: Path) -> list[str]:
     except (zipfile.BadZipFile, KeyError, StopIteration):
         buildspec = ""
 
-    lines = re.findall(r"^\s*- +(.*\S)", buildspec, re.MULTILINE)
-    commands = [line for line in lines if not IGNORED_COMMANDS.match(line)]
+    commands = [it for it in list_commands(buildspec) if not IGNORED_COMMANDS.match(it)]
     if len(commands) != 1 or not commands[0].startswith(BUILD_COMMAND_PREFIX):
         raise BuildError("expected a zip file with the buildspec.yml of `sm-docker build`")
 
