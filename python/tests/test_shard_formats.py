@@ -21,11 +21,29 @@ from cohort.torch.file_formats import (
     find_derived_files,
     split_file,
 )
+from cohort.torch.splits import find_split_examples
 
 
 def read_shard(path, content):
     path.write_bytes(content)
     return [sample for segment in split_file(path, None, None) for sample in segment()]
+
+
+@pytest.mark.parametrize(
+    ("names", "expected"),
+    [
+        ("train.bin val.bin", "train.bin val.bin"),
+        ("data/test-0.parquet data/train-0.parquet", "data/test-0.parquet data/train-0.parquet"),
+        ("TrainSet/1.tar TrainSet/2.tar val2017/1.tar", "TrainSet/1.tar val2017/1.tar"),
+        ("data.jsonl test.jsonl", "data.jsonl test.jsonl"),
+        ("test-0.tar test-1.tar", ""),
+        ("blood_test.txt x_ray.txt", ""),
+        ("bus/1.tar train/1.tar", ""),
+    ],
+)
+def test_several_splits_are_found(names: str, expected: str) -> None:
+    examples = find_split_examples(map(Path, names.split()))
+    assert list(map(str, examples)) == expected.split()
 
 
 def create_tar(files, member_type=tarfile.REGTYPE):

@@ -15,6 +15,7 @@ from .errors import raise_usage_error, require_int
 from .file_formats import Segment, find_derived_files, split_file
 from .lanes import Lane
 from .order import derive_seed
+from .splits import find_split_examples
 
 # Files and folders that accompany shards.
 SKIPPED_NAMES = re.compile(
@@ -28,7 +29,8 @@ class FileStream:
     `path` is a file, or a folder whose files match `pattern`. `read` yields the samples of one file, and defaults
     to a reader for the file's extension. Tokenized files are cut into samples of `tokens` tokens. In each epoch, the
     files are shuffled, and so are each `shuffle` consecutive samples; 0 keeps the order. `skip_derived`
-    leaves out Megatron's cache, and the parts that it merged into another file.
+    leaves out Megatron's cache, and the parts that it merged into another file. Files of several splits, such as
+    `train.bin` and `val.bin`, are refused without `all_splits`.
     """
 
     def __init__(
@@ -40,6 +42,7 @@ class FileStream:
         tokens: int | None = None,
         shuffle: int = 1000,
         skip_derived: bool = True,
+        all_splits: bool = False,
     ) -> None:
         self._window = require_int("shuffle", shuffle, least=0)
         tokens = None if tokens is None else require_int("tokens", tokens)
@@ -47,6 +50,8 @@ class FileStream:
         derived = find_derived_files(Path(path), all_files) if skip_derived else set()
         # A pattern may select the cache on purpose.
         files = [file for file in all_files if file not in derived] or all_files
+        if not all_splits:
+            _check_single_split(Path(path), files)
         self._segments = [segment for file in files for segment in split_file(file, read, tokens)]
 
         listing = [(file.name, file.stat().st_size) for file in files]
@@ -101,6 +106,15 @@ class FileLane(IterableDataset[Any]):  # type: ignore[misc, unused-ignore]
     def load_state_dict(self, state: dict[str, int]) -> None:
         self._part = state["part"]
         self._taken = state["taken"]
+
+
+def _check_single_split(path: Path, files: list[Path]) -> None:
+    if examples := find_split_examples(file.relative_to(path) for file in files):
+        names = " and ".join(f"`{file}`" for file in examples)
+        raise_usage_error(
+            f"{path} holds several splits, such as {names}; expected one: "
+            "select it with pattern=, or pass all_splits=True to read them all"
+        )
 
 
 def _list_files(path: Path, pattern: str) -> list[Path]:

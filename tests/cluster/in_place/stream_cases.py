@@ -153,6 +153,21 @@ def read_file(name):
 
 
 @register_case
+def several_splits_are_read_only_on_request():
+    folder = FOLDER / "splits"
+    folder.mkdir()
+    for split in ("train", "test"):
+        (folder / f"{split}.txt").write_text(split)
+
+    def read_folder(**options):
+        return list(FileStream(folder, shuffle=0, **options)(Lane(0, 1, 0, 0)))
+
+    assert_rejected(read_folder, "holds several splits", 1)
+    assert read_folder(pattern="train*") == ["train"]
+    assert read_folder(all_splits=True) == ["test", "train"]
+
+
+@register_case
 def damaged_shards_give_one_line_errors():
     tokens = struct.pack("<7H", *range(40_000, 40_007))
     pack_header = b"\x89CHPACK\n" + struct.pack("<4IQ64x", 1, 50_000, 2, 2, 7)
