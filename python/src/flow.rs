@@ -25,6 +25,9 @@ pub const MODULE: &str = "flows";
 pub const SOURCE_CHANNEL: &str = "source";
 /// The environment variable that passes the flow to the Python module.
 pub(crate) const FLOW_VARIABLE: &str = "COHORT_FLOW";
+/// The environment variable that is set if a flow asks for plain files, even those of a Delta or
+/// Iceberg table.
+pub const PLAIN_FILES_VARIABLE: &str = "COHORT_PLAIN_FILES";
 /// The environment variable that lets a flow replace its previous run's tables in the output
 /// folder.
 const OUTPUT_CLAIM_VARIABLE: &str = "COHORT_FLOW_CLAIM";
@@ -226,6 +229,10 @@ impl Flow {
         for (name, section) in self.sources() {
             for module in source::required_packages(section) {
                 command.add_packages(module);
+            }
+
+            if string_value(section, "format") == "files" {
+                command.environment.insert(PLAIN_FILES_VARIABLE.to_owned(), "1".to_owned());
             }
 
             // Such a folder also holds the files of other versions, which need not be fetched.

@@ -122,6 +122,19 @@ def flow():
     refused = cluster.try_run("flow", "run", "plain.toml")
     assert refused.returncode and "is a Delta table" in refused.stdout + refused.stderr, refused
 
+    # So is a partition, whose channel does not include the table's log.
+    write_deltalake(
+        "s3://lake/by-shop", orders, partition_by=["shop"], storage_options=storage_options
+    )
+    (folder / "part.toml").write_text("source.uri = 's3://lake/by-shop/shop=1/'")
+    refused = cluster.try_run("flow", "run", "part.toml")
+    assert refused.returncode and "by-shop/_delta_log" in refused.stdout + refused.stderr, refused
+
+    with (folder / "part.toml").open("a") as file:
+        file.write("\nsource.format = 'files'")
+    cluster.run("flow", "run", "part.toml", "--output=part")
+    assert len(read_csv("part/data.csv")) == 2
+
 
 def create_group_and_stream(shard_count):
     features = [f"--feature={it}" for it in ("user:integer", "at:float", "serial:integer")]

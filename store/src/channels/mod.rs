@@ -9,6 +9,7 @@ pub(crate) mod changes;
 mod concurrency;
 pub(crate) mod digest;
 pub(crate) mod download;
+mod enclosing_table;
 pub(crate) mod file_list;
 pub(crate) mod files;
 pub(crate) mod listing;

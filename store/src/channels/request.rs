@@ -12,12 +12,13 @@ use api::units::format_count;
 use super::augmented_manifest::gather_manifest_files;
 use super::bucket::{BucketReader, ListOptions};
 use super::download::DownloadProgress;
+use super::enclosing_table::{find_enclosing_log, log_locations};
 use super::listing::ChannelListing;
 use super::local_names::MAX_NAME_BYTES;
 use super::progress::{listing_printer, progress_printer};
 use super::reader::ChannelReader;
 use super::scratch::scratch_dir;
-use super::select::{direct_local_path, list_selection, plaintext_path};
+use super::select::{BucketSource, direct_local_path, list_selection, plaintext_path};
 use crate::buckets::{BucketBackend, local_path, resolve_selection};
 use crate::encryption::bucket_files;
 use crate::error::StoreError;
@@ -82,6 +83,35 @@ impl ChannelRequest<'_> {
     /// Returns whether the channel is a file or folder on this host, encrypted or not.
     pub fn is_local(&self) -> Result<bool, ChannelError> {
         Ok(self.local_path()?.is_some())
+    }
+
+    /// Refuses a subfolder of a Delta or Iceberg table, whose files can hold deleted rows.
+    pub fn refuse_part_of_table(&self) -> Result<(), ChannelError> {
+        let Self { name, uri, store, .. } = *self;
+        if log_locations(Path::new(uri)).is_empty() {
+            return Ok(());
+        }
+
+        let local_path = self.local_path()?;
+        let selection = self.object_selection().map(|it| resolve_selection(it, uri, store));
+        let buckets = selection.and_then(|it| it.buckets);
+        let log = self.block_on(async || {
+            if let Some(path) = &local_path {
+                return find_enclosing_log(&BucketSource::Folder(PathBuf::new()), path).await;
+            }
+            let (source, key) = BucketSource::open(uri, buckets.as_deref(), store)?;
+            find_enclosing_log(&source, Path::new(&key)).await
+        })?;
+
+        match log {
+            Some(log) => Err(ChannelError::Invalid(format!(
+                "channels.{name}: `{uri}` is part of the Delta or Iceberg table with the log `{}`, \
+                 and its plain files can hold deleted and outdated rows: read the table's folder \
+                 in a flow, with format = \"delta\" or \"iceberg\"",
+                log.display()
+            ))),
+            None => Ok(()),
+        }
     }
 
     /// Lists the channel's files without reading them.
@@ -236,6 +266,22 @@ pub fn glob_hint(uri: &str) -> Option<&'static str> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_partition_is_refused_only_below_a_table() {
+        let table = tempfile::tempdir().unwrap();
+        std::fs::create_dir(table.path().join("year=2024")).unwrap();
+        let uri = &format!("file://{}/year=2024/", table.path().display());
+        let store = &StoreSection::default();
+        let request =
+            ChannelRequest { name: "train", uri, selection: None, store, on_progress: &|| () };
+        request.refuse_part_of_table().unwrap();
+
+        std::fs::create_dir(table.path().join("_delta_log")).unwrap();
+        std::fs::write(table.path().join("_delta_log/0.json"), "{}").unwrap();
+        let error = request.refuse_part_of_table().unwrap_err().to_string();
+        assert!(error.contains("deleted and outdated rows"), "{error}");
+    }
 
     #[test]
     fn only_patterns_get_the_glob_hint() {

@@ -124,6 +124,14 @@ impl<'a> ChannelOpener<'a> {
         }
     }
 
+    /// Refuses a channel that is a subfolder of a Delta or Iceberg table.
+    pub(crate) fn refuse_parts_of_tables(&self) -> Result<(), TrainError> {
+        for name in self.spec.channels.keys() {
+            self.with_request(name, |request| request.refuse_part_of_table())?;
+        }
+        Ok(())
+    }
+
     /// Lists or downloads every channel.
     pub(crate) fn localize(&self) -> Result<LocalChannels, TrainError> {
         let mut channels = LocalChannels::default();

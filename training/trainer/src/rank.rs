@@ -250,6 +250,10 @@ fn open_task(
         kept_files: Some(&kept_files),
         on_progress: &*on_progress,
     };
+    // A job that has trained must keep the data that it began with.
+    if !has_trained && !assignment.spec.allow_skipped {
+        opener.refuse_parts_of_tables()?;
+    }
     let mut channels = opener.localize()?;
     channels.is_resumed = assignment.restore.is_some();
     wait_out_store_outages(control);

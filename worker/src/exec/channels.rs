@@ -19,9 +19,11 @@ use std::path::PathBuf;
 
 use api::display::format_bytes;
 use api::exec::{ChannelServerAddress, ChannelStream, FetchedInputs, StreamingSettings};
+use api::spec::command::{DATA_FILES_VARIABLE, FEATURES_MODULE};
 use api::units::format_count;
 use nix::fcntl::{FcntlArg, FdFlag, fcntl};
 use nix::unistd::{getgid, getuid};
+use python::flow;
 use store::{ChannelListing, ChannelRequest, MOUNTS_FOLDER, scratch_dir};
 
 use self::file_system::FileOwner;
@@ -48,6 +50,10 @@ pub(super) fn fetch_channels(plan: &ExecPlan) -> Result<FetchedInputs, ExecError
             // A command has no start deadline that progress would have to extend.
             on_progress: &|| (),
         };
+        if reads_tables(plan) {
+            request.refuse_part_of_table()?;
+        }
+
         let opt_ml = plan.opt_ml.as_ref();
         let is_pipe = opt_ml.is_some_and(|opt_ml| opt_ml.pipe_channels.contains(name));
         let mode = match (is_pipe, plan.streaming.channels.contains(name)) {
@@ -67,6 +73,18 @@ pub(super) fn fetch_channels(plan: &ExecPlan) -> Result<FetchedInputs, ExecError
         inputs.channels.insert(name.clone(), path);
     }
     Ok(inputs)
+}
+
+/// Returns whether the program is one of Cohort's own that expects the current rows of a table.
+fn reads_tables(plan: &ExecPlan) -> bool {
+    // A confined program's variables are still in the plan.
+    let is_set =
+        |name: &str| plan.environment.contains_key(name) || std::env::var_os(name).is_some();
+    let module = plan.module.as_ref().map_or("", |module| module.name.as_str());
+    let is_table_reader = [flow::MODULE, FEATURES_MODULE].contains(&module)
+        || module.starts_with("monitor.")
+        || is_set(DATA_FILES_VARIABLE);
+    is_table_reader && !is_set(flow::PLAIN_FILES_VARIABLE)
 }
 
 /// Mounts an overlay on each streamed channel, so that the program can write there.
