@@ -23,6 +23,12 @@ def select_split(channel: str, folder: Path, files: list[Path], is_per_image: bo
     return [file for file, name in zip(files, names, strict=True) if name in selected]
 
 
+def find_split_examples(folder: Path, files: list[Path]) -> list[str]:
+    """Returns the name of one file of each split, or nothing unless there are several splits."""
+    names = [_as_unicode(it.relative_to(folder)) for it in files]
+    return _request("find_splits", names=names)
+
+
 def check_numbering(channel: str, names: Iterable[str]) -> None:
     """Exits if a file is missing from a series such as `part-00003-of-00010.csv`."""
     _request("check_numbering", channel=channel, names=[*map(_as_unicode, names)])

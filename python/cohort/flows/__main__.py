@@ -6,7 +6,6 @@ import re
 import sys
 import tempfile
 from collections.abc import Mapping
-from functools import partial
 from pathlib import Path
 
 from ..distributed import open_partitioned_database
@@ -17,8 +16,8 @@ from . import model
 from .engine import (
     StepRunner,
     attribute_errors,
+    check_single_split,
     read_source,
-    run_with_legacy_fallback,
     source_settings,
     start,
     with_legacy_reading,
@@ -79,15 +78,6 @@ def write(table: FlowTable, flow: Settings, folder: Path, notes: list[str]) -> d
     return row_counts
 
 
-def run(
-    flow: Settings, paths: Mapping[str, Path], output: Path, fitted: Path, memory: int = MEMORY_MIB
-) -> Settings:
-    """Writes the tables to `output` and the model to `fitted`, and returns the report."""
-    report = run_with_legacy_fallback(flow, partial(run_attempt, paths, output, fitted, memory))
-    (output / "report.json").write_text(json.dumps(report))
-    return report
-
-
 def check_header(flow: Settings, name: str, frame: Frame) -> None:
     """Rejects a table of only strings, unless the flow shows that its first row has the names of its columns."""
     is_guessed = any(note.endswith(GUESSED_HEADER_NOTE) for note in frame.notes)
@@ -107,17 +97,15 @@ def check_header(flow: Settings, name: str, frame: Frame) -> None:
         )
 
 
-def run_attempt(
+def run(
+    flow: Settings,
     paths: Mapping[str, Path],
     output: Path,
     model_dir: Path,
-    memory_mib: int,
-    flow: Settings,
-    is_strict: bool,
-    notes: list[str],
+    memory_mib: int = MEMORY_MIB,
 ) -> Settings:
-    if notes:
-        print_with_notes("starting again", notes)
+    """Writes the tables to `output` and the model to `model_dir`, and returns the report."""
+    notes = list[str]()
 
     # Avoid /tmp, which may be in memory, and the output's parent, which is uploaded to the store.
     with (
@@ -126,13 +114,14 @@ def run_attempt(
     ):
         frames = {}
         for name in source_settings(flow):
+            check_single_split(flow, name, paths.get(name))
             frames[name] = read_source(db, flow, name, paths.get(name))
             check_header(flow, name, frames[name])
             print_with_notes(f"{name}: {format_size(frames[name])}", frames[name].notes)
             notes += [f"{name}: {it}" for it in frames[name].notes]
         db.lock([output, model_dir])
 
-        table = start(db, flow, frames, is_strict)
+        table = start(db, flow, frames)
         steps = flow.get("steps") or []
         for step_number, step_notes in StepRunner(table, steps):
             print_with_notes(
@@ -159,6 +148,8 @@ def run_attempt(
                 print(
                     f"a request needs the columns {format_list(model.save(table, model_dir), 30)}"
                 )
+
+    (output / "report.json").write_text(json.dumps(report))
     return report
 
 

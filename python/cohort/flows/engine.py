@@ -1,26 +1,23 @@
-"""Applies the steps of a data preparation flow in order.
-
-Legacy reading parses tables as an older release (a4043d3) did. For example, it leaves amounts with units as text.
-"""
+"""Applies the steps of a data preparation flow in order."""
 
 import json
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TypeVar
 
 import duckdb
 
+from ..algorithms.dataset_files import find_split_examples
 from ..files import InputError, format_list, format_value
 from ..reading import Database, Frame, read
 from ..reading.database import format_database_error
-from ..reading.exports import is_server_uri
+from ..reading.exports import is_server_uri, source_kind
+from ..reading.sources import files_of
 from . import columns, conversion, joins, rows
 from .settings import Settings, load_step_schema, resolve_settings, step_fields
 from .table import FlowTable
 
 SOURCE = "source"
-T = TypeVar("T")
 
 
 class StepError(InputError):
@@ -28,8 +25,6 @@ class StepError(InputError):
         """Creates the error. `step` is one-based, or 0 for a source table."""
         super().__init__(f"{location}: {reason}")
         self.step, self.reason = step, reason if step else str(self)
-        # Set when a step fails: the source columns that release a4043d3 read as text.
-        self.legacy_text_columns: list[str] = []
 
 
 @contextmanager
@@ -55,37 +50,11 @@ def source_settings(flow: Settings) -> dict[str, Settings]:
 
 
 def with_legacy_reading(flow: Settings) -> Settings:
-    """Returns the flow configured to read its tables as release a4043d3 did."""
+    """Sets `legacy` for all tables, which leaves amounts with units as text, for example."""
     tables = {
         name: {**settings, "legacy": True} for name, settings in source_settings(flow).items()
     }
     return {**flow, SOURCE: tables.pop(SOURCE), "tables": tables}
-
-
-def run_with_legacy_fallback(
-    flow: Settings, attempt: Callable[[Settings, bool, list[str]], T]
-) -> T:
-    """Runs a flow, falling back to legacy table reading if its steps need amounts as text.
-
-    Flow files do not record which release they were written for. `attempt` receives the flow, whether to check
-    types strictly, and a list of notes.
-    """
-    try:
-        return attempt(flow, True, [])
-    except StepError as failure:
-        if not failure.legacy_text_columns:
-            raise
-        step, names = failure.step, format_list(failure.legacy_text_columns)
-
-    note = (
-        f"step {step} is incompatible with the types of {names}, so the tables are read as with "
-        "`legacy = true`: amounts are text, folder names add no columns, and times are in UTC; "
-        "to avoid that, declare a column as text in `types`"
-    )
-    try:
-        return attempt(with_legacy_reading(flow), False, [note])
-    except StepError:
-        return attempt(flow, False, [])
 
 
 def read_source(
@@ -106,11 +75,26 @@ def read_source(
         return frame
 
 
-def start(db: Database, flow: Settings, frames: Mapping[str, Frame], is_strict: bool) -> FlowTable:
+def check_single_split(flow: Settings, name: str, path: Path | None) -> None:
+    """Rejects a folder with several splits, because reading it whole would put test rows among the training rows."""
+    settings = source_settings(flow)[name]
+    if not (path and path.is_dir()) or "format" in settings or settings.get("legacy"):
+        return
+
+    with attribute_errors(0, f"table `{name}`"):
+        # The folder of an Iceberg table, whose metadata list its files.
+        if source_kind(path, settings) != "files":
+            return
+        if examples := find_split_examples(path, files_of(path)):
+            raise InputError(
+                f"its folder holds several splits, such as {format_list(examples)}: set `uri` to the "
+                'file or folder of one split, or set format = "files" to read them all'
+            )
+
+
+def start(db: Database, flow: Settings, frames: Mapping[str, Frame]) -> FlowTable:
     other_frames = {name: it for name, it in frames.items() if name != SOURCE}
-    table = FlowTable(db, frames[SOURCE], other_frames, flow)
-    table.is_strict = is_strict
-    return table
+    return FlowTable(db, frames[SOURCE], other_frames, flow)
 
 
 class StepRunner:
@@ -180,12 +164,6 @@ class StepRunner:
         for number, step in enumerate(self.steps, 1):
             self.number = number
             self.table.notes = []
-            try:
-                with attribute_errors(self.number, f"step {self.number} ({step.get('type')})"):
-                    self.apply(step.get("type", ""), self.keys(self.number, self.table.notes))
-            except StepError as failure:
-                frames = (self.table.source, *self.table.others.values())
-                all_columns = (pair for it in frames for pair in it.columns.items())
-                failure.legacy_text_columns = [name for name, it in all_columns if it.was_text]
-                raise
+            with attribute_errors(self.number, f"step {self.number} ({step.get('type')})"):
+                self.apply(step.get("type", ""), self.keys(self.number, self.table.notes))
             yield self.number, self.table.notes

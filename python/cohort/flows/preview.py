@@ -15,8 +15,8 @@ from .engine import (
     StepError,
     StepRunner,
     attribute_errors,
+    check_single_split,
     read_source,
-    run_with_legacy_fallback,
     source_settings,
     start,
 )
@@ -58,55 +58,47 @@ class Previewer:
         mentions_index = [it in json.dumps(flow) for it in ("_c0", "Unnamed: 0")]
         fingerprint = json.dumps([settings, mentions_index, version(path)], sort_keys=True)
 
-        # A preview may try both current and legacy reading, so cache them separately.
-        cache_key = f"{name} {settings.get('legacy') is True}"
-        file = self.folder / f"{cache_key.encode().hex()}.parquet"
-        if self.samples.get(cache_key, [None])[0] != fingerprint:
-            self.samples.pop(cache_key, None)
+        file = self.folder / f"{name.encode().hex()}.parquet"
+        if self.samples.get(name, [None])[0] != fingerprint:
+            self.samples.pop(name, None)
             max_rows = SAMPLE_ROWS if name == SOURCE else MAX_JOINED_ROWS
+            check_single_split(flow, name, path)
             frame = read_source(db, flow, name, path, max_rows + 1)
             db.all(f"COPY (FROM {frame.sql} WHERE place < {max_rows}) TO {literal(str(file))}")
             sql = f"read_parquet({listed_paths([file])}, hive_partitioning = false)"
-            self.samples[cache_key] = (
+            self.samples[name] = (
                 fingerprint,
                 replace(frame, sql=sql, rows=min(frame.rows, max_rows)),
                 frame.rows > max_rows,
             )
 
         db.files.append(file)
-        return self.samples[cache_key][1:]
+        return self.samples[name][1:]
 
     def preview(
         self, flow: Settings, paths: Mapping[str, Path], step: int | None = None
     ) -> Settings:
         """Previews the table after `step`: 0 is the source, None the last step. Errors go in the result."""
-        result = Settings()
+        result = Settings(stages=[], tables={}, error=None, step=None, is_sample=False)
+        result.update(rows=[], parts={}, profile=[], warnings=[])
+        notes = list[str]()
         scratch = self.folder / "scratch"
-
-        def attempt(flow: Settings, is_strict: bool, notes: list[str]) -> None:
-            result.update(stages=[], tables={}, error=None, step=None, is_sample=False)
-            result.update(rows=[], parts={}, profile=[], warnings=[])
-            scratch.mkdir(parents=True, exist_ok=True)
-
-            try:
-                with Database(scratch) as db:
-                    frames = {}
-                    for name in source_settings(flow):
-                        frames[name], has_more = self.sample(db, flow, name, paths.get(name))
-                        result["is_sample"] |= has_more
-                        source_notes = frames[name].notes
-                        notes += [
-                            it if name == SOURCE else f"`{name}`: {it}" for it in source_notes
-                        ]
-                    db.lock()
-                    run_steps_into(result, start(db, flow, frames, is_strict), flow, notes, step)
-            finally:
-                shutil.rmtree(scratch)
+        scratch.mkdir(parents=True, exist_ok=True)
 
         try:
-            run_with_legacy_fallback(flow, attempt)
+            with Database(scratch) as db:
+                frames = {}
+                for name in source_settings(flow):
+                    frames[name], has_more = self.sample(db, flow, name, paths.get(name))
+                    result["is_sample"] |= has_more
+                    source_notes = frames[name].notes
+                    notes += [it if name == SOURCE else f"`{name}`: {it}" for it in source_notes]
+                db.lock()
+                run_steps_into(result, start(db, flow, frames), flow, notes, step)
         except StepError as failure:
             result["error"] = {"step": failure.step, "message": failure.reason}
+        finally:
+            shutil.rmtree(scratch)
         return result
 
 

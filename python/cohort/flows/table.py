@@ -64,9 +64,6 @@ class FlowTable:
         self.whole = set((flow.get("source") or {}).get("types") or ())
 
         self.is_legacy = str((flow.get("source") or {}).get("legacy")).lower() == "true"
-        # Whether to reject text operations on a column that is text only under legacy reading, which parses tables
-        # as an older release did.
-        self.is_strict = False
         # The reason why the flow cannot be applied to requests, or empty if it can.
         self.unservable_reason = ""
 
@@ -86,6 +83,8 @@ class FlowTable:
 
         found = self.columns[name]
         if types and found.type not in types:
+            if "text" in types:
+                self.check_text_use(name)
             reason = f" ({found.doubt})" if found.doubt else ""
             raise InputError(
                 f"column {format_value(name)} has the type {found.type}{reason}, expected "
@@ -102,9 +101,12 @@ class FlowTable:
         return {name: self.column(name, types) for name in names}
 
     def check_text_use(self, name: str) -> None:
-        """Checks a column for a step that accepts numbers too, but treats them differently from text."""
-        if self.is_strict and self.columns[name].was_text:
-            raise InputError(f"column {format_value(name)} is used as text")
+        """Rejects a column of amounts as text, which could mean either `$5.00` or `5.0`."""
+        if self.columns[name].is_detected_amount:
+            raise InputError(
+                f"column {format_value(name)} has amounts that were read as numbers, but is used as "
+                'text: declare it in `types`, as "text" to keep the units or as "number" to drop them'
+            )
 
     def training(self) -> str:
         """Returns SQL for the training rows, splitting first if necessary."""

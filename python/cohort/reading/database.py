@@ -70,8 +70,8 @@ class Column:
     type: str
     # The reason that the column is text although it resembles another type.
     doubt: str = ""
-    # Whether an older release (a4043d3) read this column as text.
-    was_text: bool = False
+    # Whether the reader removed a unit such as `$` or `%`, although no type was declared.
+    is_detected_amount: bool = False
     # For zoned timestamps: the hidden column with their UTC offset in minutes.
     offset: str = ""
     # In a data preparation flow: the source columns from which this column is computed.

@@ -111,7 +111,7 @@ def read(
             if parsed_table.direct
             else load_normalized_csv(db, parsed_table, normalized_csv)
         )
-        frame = build_frame(db, parsed_table, rows_sql, parquet_types, options)
+        frame = build_frame(db, parsed_table, rows_sql, options)
         notes = [it.replace(export_file.name, "the database") for it in frame.notes]
         return replace(frame, notes=[*source_notes, *notes])
     except InputError as input_error:
@@ -280,11 +280,7 @@ def load_parquet(
 
 
 def build_frame(
-    db: Database,
-    parsed_table: table.Table,
-    rows: str,
-    parquet_types: Mapping[str, str],
-    options: Mapping[str, Any],
+    db: Database, parsed_table: table.Table, rows: str, options: Mapping[str, Any]
 ) -> Frame:
     columns = dict[str, Column]()
     column_layouts = list[Json]()
@@ -312,13 +308,12 @@ def build_frame(
             notes.append(f"the times of {format_value(name)} are in UTC, because of `legacy`")
             has_local_time = False
 
-        is_converted = parquet_types.get(column["name"]) == "VARCHAR" and column["type"] != "text"
-        is_converted &= column["name"] not in options.get("types", ())
+        is_declared = column["name"] in options.get("types", ())
         columns[name] = Column(
             f"c{index}",
             column["type"],
             column.get("doubt", ""),
-            was_text=bool(column["unit"]) or is_converted,
+            is_detected_amount=bool(column["unit"]) and not is_declared,
             offset=f"o{index}" if has_local_time else "",
         )
         column_layouts.append({**column, "zone": zone if has_local_time else None})

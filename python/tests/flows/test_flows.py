@@ -517,13 +517,50 @@ def test_amounts_are_numbers(flows):
         ([step("sql", query="SELECT price || '!', rate FROM data")], ["$1,147.93!", "$5.00!"]),
     ],
 )
-def test_a_file_whose_steps_take_amounts_as_text_keeps_its_result(flows, tmp_path, steps, expected):
-    rows = flows.run(AMOUNTS, *steps)["data"][1:]
+def test_steps_take_amounts_as_text_only_on_request(flows, tmp_path, steps, expected):
+    with pytest.raises(InputError, match="step 1"):
+        flows.run(AMOUNTS, *steps)
+
+    as_text = {"source": {"types": {"price": "text"}}}
+    assert [it[0] for it in flows.run(AMOUNTS, *steps, **as_text)["data"][1:]] == expected
+
+    legacy = {"source": {"legacy": True}}
+    rows = flows.run(AMOUNTS, *steps, **legacy)["data"][1:]
     assert [it[0] for it in rows] == expected and rows[0][1] == "12 %"
-    assert "amounts are text" in flows.report["notes"][0]
-    assert Previewer(tmp_path / "preview").preview(*flows.flow(AMOUNTS, steps))["rows"] == rows
+    preview = Previewer(tmp_path / "preview").preview(*flows.flow(AMOUNTS, steps, **legacy))
+    assert preview["rows"] == rows
     if steps[0]["type"] != "sql":
         assert next(csv.reader([flows.ask('"$1,147.93",12 %')])) == rows[0]
+
+
+def test_declared_amounts_become_text_without_their_units(flows: Flows) -> None:
+    convert = step("convert", columns=["price"], to="text")
+    with pytest.raises(InputError, match="declare it in `types`"):
+        flows.run(AMOUNTS, convert)
+
+    rows = flows.run(AMOUNTS, convert, source={"types": {"price": "number"}})["data"][1:]
+    assert [it[0] for it in rows] == ["1147.93", "5.0"]
+
+
+def test_a_folder_with_several_splits_is_read_only_on_request(tmp_path: Path) -> None:
+    for name in ("data", "output", "model"):
+        (tmp_path / name).mkdir()
+    for name in ("train-1.csv", "train-2.csv"):
+        (tmp_path / "data" / name).write_text("a,b\n1,2\n")
+    paths = {"source": tmp_path / "data"}
+
+    def count_rows(**source: str) -> int:
+        report = run({"source": source}, paths, tmp_path / "output", tmp_path / "model")
+        return int(report["rows"]["data"])
+
+    assert count_rows() == 2
+
+    (tmp_path / "data/test.csv").write_text("a,b\n3,4\n")
+    with pytest.raises(InputError, match="several splits, such as `train-1.csv`, `test.csv`"):
+        count_rows()
+    preview = Previewer(tmp_path / "preview").preview({"source": {}}, paths)
+    assert "several splits" in preview["error"]["message"]
+    assert count_rows(format="files") == 3
 
 
 def test_a_mistake_beside_amounts_is_reported_as_it_is(flows):

@@ -81,7 +81,7 @@ class Autopilot:
                 frame = read_source(db, flow, "source", self.source)
             except StepError as failure:
                 raise InputError(str(failure).removeprefix("table `source`: ")) from None
-            table = start(db, flow, {"source": frame}, False)
+            table = start(db, flow, {"source": frame})
             self.columns: list[Settings] = profile_table(table)["profile"]
 
             if not (channel := job.channels.pop(FEATURE_SPEC_CHANNEL, None)):

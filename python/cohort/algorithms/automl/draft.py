@@ -395,7 +395,8 @@ class FlowDrafter:
         code_columns = [
             it
             for it in whole_number_columns(self.table)
-            if POSTCODE.fullmatch(it) or ID_NAME_PATTERN.fullmatch(it)
+            if (POSTCODE.fullmatch(it) or ID_NAME_PATTERN.fullmatch(it))
+            and not self.table.columns[it].is_detected_amount
         ]
         self.add(
             "These numbers are categories, not quantities.",

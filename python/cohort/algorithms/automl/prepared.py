@@ -20,7 +20,6 @@ from ...flows.engine import (
     StepRunner,
     attribute_errors,
     read_source,
-    run_with_legacy_fallback,
     source_settings,
     start,
 )
@@ -103,7 +102,7 @@ def prepare(
         if SOURCE in plain_tables:
             source["format"] = "files"
         flow = {"target": settings["target"], "seed": seed % 2**32, "source": source}
-        return prepare_fn(settings, paths, folder, flow, False, [])
+        return prepare_fn(settings, paths, folder, flow)
 
     try:
         flow = dict(json.loads(settings["flow"]))
@@ -128,7 +127,7 @@ def prepare(
     flow["target"] = settings["target"] or flow.get("target")
     if not flow["target"]:
         raise InputError('the flow has no target: add a line such as target = "price"')
-    return run_with_legacy_fallback(flow, partial(prepare_fn, settings, paths, folder))
+    return prepare_fn(settings, paths, folder, flow)
 
 
 @contextmanager
@@ -191,15 +190,14 @@ def prepare_table(
     paths: Mapping[str, Path],
     folder: Path,
     flow: Settings,
-    is_strict: bool,
-    notes: list[str],
     scratch: Path | None = None,
     may_sample: Callable[[], bool] = lambda: True,
 ) -> PreparedData:
     """A large table leaves its shards below `scratch`, which defaults to the parent of `folder`."""
+    notes = list[str]()
 
     def retype_target(db: Database, frames: dict[str, Frame]) -> None:
-        table = start(db, flow, frames, is_strict)
+        table = start(db, flow, frames)
         source = paths.get(SOURCE)
         if kind := choose_target_type(table, source, settings["problem"], settings["metric"]):
             flow[SOURCE]["types"] = {flow["target"]: kind}
@@ -210,7 +208,7 @@ def prepare_table(
         find_target = partial(
             targets.infer_target, problem=settings["problem"], metric=settings["metric"]
         )
-        table = start(db, flow, frames, is_strict)
+        table = start(db, flow, frames)
         reasons = list[str]()
         warnings = list[Settings]()
         if not settings["flow"]:
@@ -222,7 +220,7 @@ def prepare_table(
             flow = flow | {"steps": draft.steps}
             reasons = draft.reasons
             warnings = draft.warnings
-            table = start(db, flow, frames, is_strict)
+            table = start(db, flow, frames)
 
         steps = list(flow.get("steps") or ())
         if not any(it.get("type") == "split" for it in steps):

@@ -4,7 +4,7 @@
 #[cfg(test)]
 mod tests;
 
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 
@@ -180,6 +180,24 @@ pub(crate) fn select_split(
         ));
     }
     Ok(selected.into_iter().map(|file| files[file].clone()).collect())
+}
+
+/// Returns the first file of each split, or nothing if a training channel would read all `paths`.
+pub(super) fn find_split_examples<'a>(paths: &[&'a Path]) -> Vec<&'a Path> {
+    let source = DataSource::channel("train", Path::new(""));
+    let candidates = Vec::from_iter(0..paths.len());
+    let mut findings = ChannelFindings::default();
+    let selection = retain_split(&source, Content::Rows, paths, candidates, &mut findings);
+    if selection.is_ok_and(|selected| selected.len() == paths.len()) {
+        return Vec::new();
+    }
+
+    let mut examples = BTreeMap::new();
+    for path in paths {
+        let split = named_splits(path, Content::Rows).last().map(|it| it.1);
+        examples.entry(split).or_insert(*path);
+    }
+    examples.into_values().collect()
 }
 
 /// Removes the tables that no reader can open, and records them as unusable. An archive next to its

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use serde::Deserialize;
 use serde_json::json;
 
-use super::dataset_files::{Content, select_split};
+use super::dataset_files::{Content, find_split_examples, select_split};
 use super::numbering::record_missing_shards;
 use super::overlap::check_test_channel;
 use crate::channel::Channel;
@@ -19,6 +19,8 @@ enum FilesRequest {
     List { channel: String, folder: PathBuf },
     /// Selects a channel's split among some of its files, such as the images or their annotations.
     SelectSplit { channel: String, folder: PathBuf, names: Vec<PathBuf>, is_per_image: bool },
+    /// See [`find_split_examples`].
+    FindSplits { names: Vec<PathBuf> },
     /// Looks for a gap in the files of a channel that is divided among hosts.
     CheckNumbering { channel: String, names: Vec<PathBuf> },
     /// See [`check_test_channel`].
@@ -52,6 +54,11 @@ fn answer(request: FilesRequest) -> Result<Vec<String>, String> {
                 record_missing_shards(&paths, &[], &mut findings);
             }
             (name, Vec::from_iter(paths.iter().map(|path| path.display().to_string())))
+        }
+        FilesRequest::FindSplits { names } => {
+            let paths = Vec::from_iter(names.iter().map(PathBuf::as_path));
+            let examples = find_split_examples(&paths);
+            return Ok(examples.iter().map(|path| path.display().to_string()).collect());
         }
         FilesRequest::CheckNumbering { channel, names } => {
             record_missing_shards(&names, &[], &mut findings);
@@ -90,6 +97,19 @@ mod tests {
         };
         assert_eq!(select(false), r#"{"files":["train.xml"]}"#);
         assert_eq!(select(true), r#"{"files":["test.xml","train.xml"]}"#);
+    }
+
+    #[test]
+    fn several_splits_are_reported_with_a_file_of_each() {
+        let find = |names: &[&str]| {
+            answer_files_request(&json!({ "find_splits": { "names": names } }).to_string())
+        };
+        assert_eq!(find(&["test-1.tar", "test-2.tar"]), r#"{"files":[]}"#);
+        assert_eq!(
+            find(&["train/1.tar", "train/2.tar", "val/1.tar"]),
+            r#"{"files":["train/1.tar","val/1.tar"]}"#
+        );
+        assert_eq!(find(&["data.csv", "test.csv"]), r#"{"files":["data.csv","test.csv"]}"#);
     }
 
     #[test]

@@ -372,18 +372,17 @@ def prepare_forecast(
     paths: Mapping[str, Path],
     folder: Path,
     flow: Settings,
-    is_strict: bool,
-    notes: list[str],
     may_sample: Callable[[], bool] = lambda: True,
 ) -> PreparedData:
     check(settings, paths, flow)
     horizon = settings["horizon"]
     levels = parse_quantiles(settings["quantiles"])
+    notes = list[str]()
     reasons = list[str]()
     warnings = list[Settings]()
 
     with open_sources(flow, paths, folder, notes) as (db, frames):
-        table = start(db, flow, frames, is_strict)
+        table = start(db, flow, frames)
         if settings["flow"]:
             for number, step_notes in StepRunner(table, list(flow.get("steps") or ())):
                 notes += [f"step {number}: {it}" for it in step_notes]
