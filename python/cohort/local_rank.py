@@ -12,37 +12,10 @@ import os
 import sys
 
 FRAMEWORKS = ("accelerate", "lightning", "lightning_fabric", "pytorch_lightning", "transformers")
-_has_warned = False
 
 
-def _warn_once(filename: str) -> None:
-    """Warns that the script may behave differently than under an older release (a4043d3), which left `LOCAL_RANK`
-    unset.
-    """
-    global _has_warned
-    is_library = "site-packages" in filename or "dist-packages" in filename
-    if _has_warned or is_library:
-        return
-
-    _has_warned = True
-    message = (
-        "cluster: "
-        + filename
-        + " tests whether LOCAL_RANK is set. It is 0 even without a launcher; "
-        "to unset it, as in release a4043d3, start the command with `env -u LOCAL_RANK`\n"
-    )
-    try:
-        os.write(2, os.fsencode(message))
-    except OSError:
-        # A script that has closed its standard error must keep running.
-        return
-
-
-def _should_hide(default: object = None) -> bool:
-    """Returns whether `LOCAL_RANK` is still the worker's default and a framework is looking it up.
-
-    A user's script gets a warning instead, unless its `default` is 0 anyway.
-    """
+def _should_hide() -> bool:
+    """Returns whether `LOCAL_RANK` is still the worker's default and a framework is looking it up."""
     environment = os.environ.copy()
     if (
         environment.get("LOCAL_RANK") != "0"
@@ -58,11 +31,7 @@ def _should_hide(default: object = None) -> bool:
         caller = caller.f_back
 
     package = caller.f_globals.get("__name__", "").partition(".")[0]
-    if package in FRAMEWORKS:
-        return True
-    if default not in (0, "0") and package not in ("cohort", "_cohort"):
-        _warn_once(caller.f_code.co_filename)
-    return False
+    return package in FRAMEWORKS
 
 
 class LocalRankEnviron(type(os.environ)):  # type: ignore[misc]
@@ -72,9 +41,7 @@ class LocalRankEnviron(type(os.environ)):  # type: ignore[misc]
         return not (key == "LOCAL_RANK" and _should_hide()) and bool(super().__contains__(key))
 
     def get(self, key: str, default: object = None) -> object:
-        return (
-            default if key == "LOCAL_RANK" and _should_hide(default) else super().get(key, default)
-        )
+        return default if key == "LOCAL_RANK" and _should_hide() else super().get(key, default)
 
 
 if "COHORT_UNLAUNCHED" in os.environ:

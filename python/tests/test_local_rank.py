@@ -14,7 +14,7 @@ PRINT_LOCAL_RANK = "import os\nprint('LOCAL_RANK' in os.environ, os.getenv('LOCA
 SINGLE_PROCESS_ENV = {"LOCAL_RANK": "0", "WORLD_SIZE": "1", "COHORT_UNLAUNCHED": "1"}
 
 
-def run_with_hook(folder, code, warnings=0, **variables):
+def run_with_hook(folder, code, **variables):
     (folder / "hook").mkdir()
     shutil.copy(ROOT / "python/cohort/local_rank.py", folder / "hook/cohort_local_rank.py")
     shutil.copy(ROOT / "frontends/sagemaker/src/sdk.py", folder / "hook/sitecustomize.py")
@@ -26,24 +26,12 @@ def run_with_hook(folder, code, warnings=0, **variables):
         [sys.executable, "-c", code], env=variables, capture_output=True, text=True, check=False
     )
 
-    assert result.returncode == 0, result.stderr
-    assert ["env -u LOCAL_RANK" in line for line in result.stderr.splitlines()] == [True] * warnings
+    assert (result.returncode, result.stderr) == (0, "")
     return result.stdout.splitlines()
 
 
 def test_local_rank_is_hidden_only_from_frameworks(tmp_path):
-    assert run_with_hook(tmp_path, "import lightning, mine", warnings=1) == [
-        "False - 0",
-        "True 0 0",
-    ]
-
-
-@pytest.mark.parametrize(("default", "warnings"), [("0", 0), ("'0'", 0), ("-1", 1), ("None", 1)])
-def test_a_script_is_warned_if_its_default_differs(
-    tmp_path: Path, default: str, warnings: int
-) -> None:
-    code = f"import os; print(os.getenv('LOCAL_RANK', {default}))"
-    assert run_with_hook(tmp_path, code, warnings) == ["0"]
+    assert run_with_hook(tmp_path, "import lightning, mine") == ["False - 0", "True 0 0"]
 
 
 @pytest.mark.parametrize("launcher_env", [{"WORLD_SIZE": "2"}, {"TORCHELASTIC_RUN_ID": "a"}])

@@ -147,7 +147,7 @@ class TabularProblem:
 
     @cached_property
     def has_validation_files(self) -> bool:
-        """Asks all instances on first use. Older releases expect that after the training rows are read."""
+        """Asks all instances on first use."""
         return "validation" in self.job.channels or any(self.gather(bool(self.validation_files)))
 
     def validation_fraction(self) -> float:

@@ -232,8 +232,14 @@ def test_a_short_request_is_completed_only_with_earlier_values(tmp_path):
     forecaster.save(tmp_path, [Series((), numpy.arange(500.0), 0, 0)])
     restored, stored_series = Forecaster.read(tmp_path)
     assert restored == forecaster
-    # Earlier releases wrote and expect a file without these fields.
-    assert not {"known", "method"} & json.loads((tmp_path / "forecast.json").read_text()).keys()
+
+    # A stored model may lack these fields.
+    model_file = tmp_path / "forecast.json"
+    fields = json.loads(model_file.read_text())
+    for name in ("known", "method", "sums_values"):
+        del fields[name]
+    model_file.write_text(json.dumps(fields))
+    assert Forecaster.read(tmp_path)[0] == forecaster
 
     for day, expected in (
         (500, [498, 499, -1]),

@@ -46,10 +46,9 @@ fn a_process_gets_torchrun_variables_and_the_callers_virtualenv() {
     }
 
     let presence_script = "import os; print('LOCAL_RANK' in os.environ)";
-    let warning_output =
+    let presence_output =
         invoke_cli(&dir, &["run", "--", "python3", "-c", presence_script]).expect_code(0);
-    assert_eq!(warning_output.stdout, "True");
-    assert!(warning_output.stderr.contains("env -u LOCAL_RANK"), "{warning_output:?}");
+    assert_eq!(presence_output.stdout, "True");
 
     let rejection = invoke_cli(&dir, &["deploy", "four"]).expect_code(3).stderr;
     assert!(

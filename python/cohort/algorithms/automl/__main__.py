@@ -290,7 +290,7 @@ def train(job: Job, scratch: Path) -> None:
 
     @cache
     def may_sample() -> bool:
-        """Called only for large tables, because instances of an older release do not expect this message."""
+        """Asks all instances on first use. Only large tables need the answer."""
         return not any(connect_peers().gather(needs_whole_table))
 
     prepare_fn = (

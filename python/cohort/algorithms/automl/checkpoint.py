@@ -35,11 +35,7 @@ def save(
     for candidate in search.candidates:
         if candidate.loss is None and not candidate.has_failed:
             break
-        fields = vars(candidate) | {"fits": list(candidate.fits)}
-        # Older releases reject this field, but can resume any search that does not need it.
-        if not candidate.refit_shards:
-            del fields["refit_shards"]
-        saved_candidates.append(fields)
+        saved_candidates.append(vars(candidate) | {"fits": list(candidate.fits)})
         for fold, fit in candidate.fits.items():
             arrays |= {f"{candidate.trial} {fold} {key}": value for key, value in vars(fit).items()}
 

@@ -202,9 +202,6 @@ class Ensemble:
 
     def save(self, folder: Path, features: FeatureEncoder) -> None:
         fields = asdict(self) | asdict(features)
-        # Older releases reject this field, but can serve any model that does not need it.
-        if not self.prior_corrections:
-            del fields["prior_corrections"]
         (folder / ENSEMBLE_FILE).write_text(json.dumps(fields))
 
     @classmethod

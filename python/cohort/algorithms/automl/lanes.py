@@ -173,14 +173,10 @@ class WorkerPool:
     def submit_task(self, task: Task) -> None:
         worker = self.idle.pop(0)
         self.busy[worker] = task
-        fields = asdict(task)
-        # Instances of an older release reject this field.
-        if not task.shards:
-            del fields["shards"]
 
         # A dead worker is detected when its result is collected.
         with suppress(OSError):
-            worker.send_bytes(json.dumps(fields).encode())
+            worker.send_bytes(json.dumps(asdict(task)).encode())
 
     def finished(self, timeout: float) -> list[tuple[Task, FitResult | str]]:
         """Waits up to `timeout` seconds, and returns the finished tasks, each with its fit or an error message."""

@@ -43,7 +43,7 @@ def should_partition(
     channels = [it for it in job.channels.values() if it.name not in NON_TABLE_CHANNELS]
     sizes = [sum(path.stat().st_size for path in channel.files()) for channel in channels]
     is_large = max(sizes, default=0) > MAX_WHOLE_BYTES
-    # Instances of an older release do not expect this message, so send it only if sizes can differ.
+    # Only sharded channels differ in size between instances.
     if any(channel.is_sharded for channel in channels):
         is_large = any(gather(is_large))
     if not is_large:

@@ -169,13 +169,7 @@ class Forecaster:
             ]
             arrays["known"] = numpy.vstack(known_tails)
 
-        # Older releases reject these fields, but can serve any model that does not need them.
-        fields = {
-            name: it
-            for name, it in asdict(self).items()
-            if it or name not in ("known", "method", "sums_values")
-        }
-        (folder / FORECASTER_FILE).write_text(json.dumps(fields | {"series": series_index}))
+        (folder / FORECASTER_FILE).write_text(json.dumps(asdict(self) | {"series": series_index}))
         numpy.savez_compressed(folder / HISTORY_FILE, **arrays)
 
     @classmethod
