@@ -2,8 +2,8 @@
 //! that uv interprets identically from any working directory.
 //!
 //! uv parses the requirements themselves. It refuses other things that pip accepts: several or
-//! abbreviated options on a line, `-fDIR`, a second `--index-url`, a backslash inside a
-//! requirement, and UTF-32. The includes and local paths are also needed for the cache key.
+//! abbreviated options on a line, `-fDIR`, a second `--index-url`, and a backslash inside a
+//! requirement. The includes and local paths are also needed for the cache key.
 //!
 //! Source: "Requirements File Format" in pip's reference.
 
@@ -369,41 +369,17 @@ pub(super) fn read_text(file: &Path) -> io::Result<String> {
 
 /// Decodes by byte order mark, or else as UTF-8.
 fn decode(bytes: &[u8]) -> io::Result<String> {
-    let decode_utf16 = |rest: &[u8], convert_unit: fn([u8; 2]) -> u16| -> Option<String> {
-        let units: Vec<u16> = rest.as_chunks().0.iter().copied().map(convert_unit).collect();
-        String::from_utf16(&units).ok().filter(|_| rest.len().is_multiple_of(2))
-    };
-    let decode_utf32 = |rest: &[u8], convert_unit: fn([u8; 4]) -> u32| -> Option<String> {
-        let units = rest.as_chunks().0.iter().copied().map(convert_unit);
-        units
-            .map(char::from_u32)
-            .collect::<Option<String>>()
-            .filter(|_| rest.len().is_multiple_of(4))
-    };
-
-    let text = match bytes {
-        [0xFF, 0xFE, 0, 0, rest @ ..] => decode_utf32(rest, u32::from_le_bytes),
-        [0, 0, 0xFE, 0xFF, rest @ ..] => decode_utf32(rest, u32::from_be_bytes),
-        [0xFF, 0xFE, rest @ ..] => decode_utf16(rest, u16::from_le_bytes),
-        [0xFE, 0xFF, rest @ ..] => decode_utf16(rest, u16::from_be_bytes),
-        [0xEF, 0xBB, 0xBF, rest @ ..] | rest => return decode_utf8(rest),
-    };
-    text.ok_or_else(|| io::Error::other("it is damaged UTF-16 or UTF-32: save it as UTF-8"))
-}
-
-/// Accepts invalid bytes only in comments, where they have no effect. They are read as Latin-1.
-fn decode_utf8(bytes: &[u8]) -> io::Result<String> {
-    let mut text = String::new();
-    for chunk in bytes.utf8_chunks() {
-        text.push_str(chunk.valid());
-        let line = text.rsplit(['\n', '\r']).next().unwrap_or_default();
-        if !chunk.invalid().is_empty() && !COMMENT_PATTERN.is_match(line) {
-            let number = text.split('\n').count();
-            return Err(io::Error::other(format!("line {number} is not UTF-8: save it as UTF-8")));
-        }
-        text.extend(chunk.invalid().iter().copied().map(char::from));
+    let (text, encoding, has_errors) = encoding_rs::UTF_8.decode(bytes);
+    // UTF-32, and UTF-16 without a byte order mark, can decode without errors, but with NULs.
+    if has_errors || text.contains('\0') {
+        let valid_text = text.split([char::REPLACEMENT_CHARACTER, '\0']).next().unwrap_or_default();
+        let number = valid_text.split('\n').count();
+        let name = encoding.name();
+        return Err(io::Error::other(format!(
+            "line {number} is not {name}: save the file as UTF-8"
+        )));
     }
-    Ok(text)
+    Ok(text.into_owned())
 }
 
 #[cfg(test)]
@@ -479,28 +455,38 @@ mod tests {
     }
 
     #[test]
-    fn every_encoding_gives_the_same_text() {
+    fn text_is_decoded_by_its_byte_order_mark_or_as_utf8() {
         let text = "\u{FEFF}a # é\r\n";
         let encode_utf16 =
             |convert_unit: fn(u16) -> [u8; 2]| text.encode_utf16().flat_map(convert_unit).collect();
-        let encode_utf32 = |convert_unit: fn(u32) -> [u8; 4]| {
-            text.chars().map(u32::from).flat_map(convert_unit).collect()
-        };
-        let encodings: [Vec<u8>; 6] = [
+        let encodings: [Vec<u8>; 4] = [
             text.into(),
-            b"a # \xE9\r\n".into(),
+            "a # é\r\n".into(),
             encode_utf16(u16::to_le_bytes),
             encode_utf16(u16::to_be_bytes),
-            encode_utf32(u32::to_le_bytes),
-            encode_utf32(u32::to_be_bytes),
         ];
         for bytes in encodings {
             assert_eq!(decode(&bytes).expect("text"), "a # é\r\n");
         }
+    }
 
-        let error = decode(b"a # b\n./caf\xE9\n").expect_err("not in a comment");
-        assert!(error.to_string().starts_with("line 2 is not UTF-8"), "{error}");
-        assert!(decode(b"\xFF\xFEa\0b").is_err());
+    #[test]
+    fn other_encodings_are_refused_with_the_line_number() {
+        let cases: [(&[u8], &str); 6] = [
+            // Latin-1.
+            (b"a # b\n./caf\xE9\n", "line 2 is not UTF-8"),
+            (b"a # \xE9\n", "line 1 is not UTF-8"),
+            // UTF-16, truncated and without a byte order mark.
+            (b"\xFF\xFEa\0b", "line 1 is not UTF-16LE"),
+            (b"a\0b\0", "line 1 is not UTF-8"),
+            // UTF-32.
+            (b"\xFF\xFE\0\0a\0\0\0", "line 1 is not UTF-16LE"),
+            (b"\0\0\xFE\xFF\0\0\0a", "line 1 is not UTF-8"),
+        ];
+        for (bytes, expected) in cases {
+            let error = decode(bytes).expect_err("refused").to_string();
+            assert_eq!(error, format!("{expected}: save the file as UTF-8"));
+        }
     }
 
     #[test]
