@@ -239,6 +239,10 @@ pub struct JobStatus {
     /// Whether the ranks avoid hierarchical collectives, because a GPU ran out of memory with them.
     #[serde(skip_serializing_if = "crate::is_default")]
     pub flat_collectives: bool,
+    /// Whether the job was last resumed with `--allow-changed-data`. Its ranks then accept a
+    /// checkpoint with which they cannot compare their data.
+    #[serde(skip_serializing_if = "crate::is_default")]
+    pub allow_unverified_data: bool,
     /// The newest checkpoint.
     pub checkpoint: Option<CheckpointInfo>,
     /// The last metrics that the processes reported.

@@ -75,7 +75,8 @@ pub enum Command {
         /// The job with new settings. Required to continue a job that has succeeded.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         spec: Option<WorkloadSpec>,
-        /// Whether a command workload may continue on other data than it last ran with.
+        /// Whether a command workload may continue on other data than it last ran with, and a job
+        /// on data that its ranks cannot compare with its checkpoint.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         allow_changed_data: bool,
     },
@@ -93,6 +94,9 @@ pub enum Command {
     QueueAdopted {
         /// The run. Its id and checkpoints refer to this cluster's copy of the files.
         run: Box<StoredRun>,
+        /// As in [`Self::Resume`].
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        allow_changed_data: bool,
     },
     /// Deletes a record, and returns its id. A workload must have ended, and is deleted with its
     /// checkpoints and logs. Any other record is deleted with its children, which are stopped

@@ -117,7 +117,8 @@ pub struct AdoptRequest {
     pub id: Name,
     /// The spec with which the run continues, including its secrets.
     pub spec: WorkloadSpec,
-    /// Whether a command workload may continue on other data than it last ran with.
+    /// Whether a command workload may continue on other data than it last ran with, and a job
+    /// on data that its ranks cannot compare with its checkpoint.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub allow_changed_data: bool,
     /// Whether to go without older checkpoints whose list is damaged or missing.

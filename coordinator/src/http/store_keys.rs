@@ -343,6 +343,7 @@ mod tests {
             watch: Default::default(),
             prepared_folder: prepared_folder.map(str::to_owned),
             streamed_channels: Vec::new(),
+            allow_unverified_data: false,
         })
     }
 

@@ -536,7 +536,7 @@ pub(crate) fn audit_target(command: &Command) -> String {
             format!("{KIND_WORKLOAD}/{name}")
         }
         Command::Adopt(request) => format!("{KIND_WORKLOAD}/{}", request.id),
-        Command::QueueAdopted { run } => format!("{KIND_WORKLOAD}/{}", run.id),
+        Command::QueueAdopted { run, .. } => format!("{KIND_WORKLOAD}/{}", run.id),
         Command::Register { name, .. } => format!("{}/{name}", api::records::KIND_MODEL),
         Command::Drain { worker, .. }
         | Command::Undrain { worker }

@@ -192,7 +192,8 @@ pub struct ResumeArgs {
     /// For a command from another cluster: resume with this number of processes.
     #[arg(long, value_name = "N")]
     pub ranks: Option<std::num::NonZeroU32>,
-    /// For a command: continue although its data have changed.
+    /// Continue a command although its data have changed, or a job whose images cannot be compared
+    /// with its checkpoint.
     #[arg(long)]
     pub allow_changed_data: bool,
     /// For a run from another cluster: continue without its oldest checkpoints if their list is damaged.

@@ -267,7 +267,8 @@ impl ClusterClient {
         self.resume_with_data_choice(name, spec, false).await
     }
 
-    /// Like [`Self::resume`], but can let a command continue although its data have changed.
+    /// Like [`Self::resume`], but can let a command continue although its data have changed, or a
+    /// job although its ranks cannot compare their data with its checkpoint.
     ///
     /// # Errors
     /// As for `resume`.

@@ -156,6 +156,10 @@ impl Dataset for MixedDataset {
         &self.digest
     }
 
+    fn digest_depends_on_decoders(&self) -> bool {
+        self.sources.iter().any(|source| source.dataset.digest_depends_on_decoders())
+    }
+
     /// Returns the first source's report.
     fn report(&self) -> &ChannelReport {
         self.sources[0].dataset.report()

@@ -182,6 +182,7 @@ fn run(
         spec,
         training,
         changed_files_hint,
+        allow_unverified_data: assignment.allow_unverified_data,
         table,
         frozen_weights: Default::default(),
         optimizer,

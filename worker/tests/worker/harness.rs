@@ -343,6 +343,7 @@ pub fn train_assignment(task: &TaskId) -> Box<Assignment> {
         spare: false,
         prepared_folder: None,
         streamed_channels: Vec::new(),
+        allow_unverified_data: false,
         watch: Default::default(),
     }))
 }

@@ -153,6 +153,9 @@ pub struct TrainAssignment {
     /// The channels that the job's earlier ranks have streamed.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub streamed_channels: Vec<String>,
+    /// Whether to accept a checkpoint with which the data cannot be compared.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub allow_unverified_data: bool,
 }
 
 /// A running process's position in the next generation.

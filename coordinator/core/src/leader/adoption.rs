@@ -2,7 +2,7 @@
 //! run's checkpoints and files to a new ID.
 
 use api::protocol::stored::StoredRun;
-use api::records::{CheckpointRecord, JobStatus, KIND_CHECKPOINT, Phase, Workload};
+use api::records::{CheckpointRecord, JobStatus, KIND_CHECKPOINT, KIND_JOB, Phase, Workload};
 use api::tracking::RunTracking;
 
 use super::Leader;
@@ -23,6 +23,7 @@ impl Leader {
         records: &Records,
         origin: &RecordOrigin,
         run: StoredRun,
+        allow_changed_data: bool,
     ) -> Result<RecordKey, Rejection> {
         let mut spec = run.spec;
         let name = names::stored_name(records, origin.project(), spec.kind(), &run.name);
@@ -44,6 +45,7 @@ impl Leader {
             adopted_generation: run.generation,
             checkpoint: run.checkpoints.last().cloned(),
             fingerprint: run.fingerprint,
+            allow_unverified_data: allow_changed_data && spec.kind() == KIND_JOB,
             provenance: run.provenance,
             submitted_ms: now_ms,
             accounted_ms: Some(now_ms),

@@ -567,7 +567,8 @@ impl Leader {
                 spec.add_ignored_settings(origin.ignored_settings.clone());
                 let finished_workload =
                     self.find_workload(records, &child.kind, &format!("@{}", child.id))?;
-                self.requeue(draft, records, &finished_workload, Some(spec))
+                let allow_changed_data = false;
+                self.requeue(draft, records, &finished_workload, Some(spec), allow_changed_data)
             }
             ChildAction::Stop(child) => {
                 self.stop_or_delete(draft, records, child, DesiredState::Stopped)

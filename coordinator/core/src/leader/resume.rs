@@ -26,6 +26,7 @@ impl Leader {
         records: &Records,
         name: &str,
         spec: Option<WorkloadSpec>,
+        allow_changed_data: bool,
     ) -> CommandResult {
         let find_command =
             |not_found| self.find_workload(records, KIND_COMMAND, name).map_err(|_| not_found);
@@ -83,7 +84,7 @@ impl Leader {
             ));
         }
 
-        self.requeue(draft, records, &workload, spec)
+        self.requeue(draft, records, &workload, spec, allow_changed_data)
     }
 
     /// Queues a finished workload again, optionally with a new spec.
@@ -93,6 +94,7 @@ impl Leader {
         records: &Records,
         workload: &Workload,
         spec: Option<WorkloadSpec>,
+        allow_changed_data: bool,
     ) -> CommandResult {
         let kind = workload.spec.kind();
         let name = &workload.name;
@@ -182,6 +184,7 @@ impl Leader {
         status.reason = "resumed".into();
         status.failures = 0;
         status.flat_collectives = false;
+        status.allow_unverified_data = allow_changed_data && kind == KIND_JOB;
         status.retries_used = 0;
         // The user may have changed the program.
         status.fitting_sizes.clear();

@@ -619,6 +619,7 @@ pub(super) fn rank_assignment(
         watch: spec.metric_watch(),
         prepared_folder: None,
         streamed_channels: streamed_reports.map(|report| report.channel.clone()).collect(),
+        allow_unverified_data: job.status.allow_unverified_data,
     }
 }
 

@@ -17,7 +17,7 @@
 //! option of command: [gpus=1]; options of hello: [zone=a] [kinds=A100,L4]
 //! cost [REQUEST as JSON] | cleanup     prints spending and idle resources; previews the cleanup rules
 //! queue     prints the waiting workloads and their reasons
-//! stop NAME | stop-endpoint NAME | stop-command NAME | resume NAME
+//! stop NAME | stop-endpoint NAME | stop-command NAME | resume NAME [allow-changed-data]
 //! deploy NAME model=MODEL[:VERSION] [replicas=2] [listen=127.0.0.1:0] [request=ID]
 //! demand REPLICAS [waiting=1] [running=4] [from=SOURCE]
 //! delete KIND NAME [when-unused]

@@ -255,7 +255,10 @@ impl RunAdoption {
             warnings,
         };
 
-        let command = Command::QueueAdopted { run: Box::new(run) };
+        let command = Command::QueueAdopted {
+            run: Box::new(run),
+            allow_changed_data: self.request.allow_changed_data,
+        };
         self.leadership.request(self.caller.clone(), command, self.request_id.clone()).await?;
 
         // Once the claim is finished, only the description tells other clusters about the copy.

@@ -85,7 +85,7 @@ impl ScriptRunner {
                 LeaderInput::from(Command::Resume {
                     name: args.arg(1).into(),
                     spec: new_spec,
-                    allow_changed_data: false,
+                    allow_changed_data: args.has_flag("allow-changed-data"),
                 })
             }
             "deploy" => {

@@ -278,8 +278,9 @@ fn trace_message(message: &CoordinatorMessage) -> String {
                     let restore =
                         restore.map_or("nothing".into(), |checkpoint| checkpoint.step.to_string());
                     let spare = if train.spare { " as a spare" } else { "" };
+                    let unverified = if train.allow_unverified_data { " unverified" } else { "" };
                     format!(
-                        "start {task}{spare} of {} local {}/{} restoring {restore} elapsed {}{}",
+                        "start {task}{spare} of {} local {}/{} restoring {restore}{unverified} elapsed {}{}",
                         train.world_size,
                         train.local_rank,
                         train.local_world_size,

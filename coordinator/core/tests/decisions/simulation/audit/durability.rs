@@ -29,7 +29,7 @@ impl Audit {
                     || record.is_none() && key.kind == "invitation"
             }
             Command::Submit { .. } | Command::Register { .. } | Command::Log(_) => record.is_some(),
-            Command::QueueAdopted { run } => {
+            Command::QueueAdopted { run, .. } => {
                 let adopted = record.and_then(|it| it.workload.as_ref());
                 adopted.is_some_and(|it| it.status.checkpoint.as_ref() == run.checkpoints.last())
             }

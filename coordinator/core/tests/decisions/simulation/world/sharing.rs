@@ -108,6 +108,6 @@ impl World {
             model: None,
             model_secrets: Default::default(),
         };
-        self.send_command(Command::QueueAdopted { run: Box::new(run) });
+        self.send_command(Command::QueueAdopted { run: Box::new(run), allow_changed_data: false });
     }
 }
