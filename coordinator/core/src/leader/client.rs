@@ -164,8 +164,12 @@ impl Leader {
                     DesiredState::Stopped,
                 ),
             Command::Stop { kind, name } => self.stop_by_name(draft, records, &kind, &name),
-            Command::Resume { name, spec, allow_changed_data } => self.resume(draft, records, &name, spec, allow_changed_data),
-            Command::QueueAdopted { run, allow_changed_data } => self.queue_adopted(draft, records, &origin, *run, allow_changed_data),
+            Command::Resume { name, spec, allow_changed_data } => {
+                self.resume(draft, records, &name, spec, allow_changed_data)
+            }
+            Command::QueueAdopted { run, allow_changed_data } => {
+                self.queue_adopted(draft, records, &origin, *run, allow_changed_data)
+            }
             Command::Delete { kind, name, when_unused } => {
                 if !when_unused {
                     let view = self.view(records, &RecordKey::new(&kind, &name));
