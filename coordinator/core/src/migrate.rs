@@ -7,7 +7,10 @@
 mod commands;
 mod models;
 mod setup;
+mod templates;
 
+pub use self::templates::migrate_templates;
+pub(crate) use self::templates::remove_retired_keys;
 use crate::kinds::endpoint::migration as endpoints;
 use crate::kinds::{self, KINDS};
 use crate::records::{ARCHIVE_HEAD_ID, ArchiveHead, KIND_ARCHIVE, RecordError, Records};
@@ -40,11 +43,14 @@ pub fn migrate(records: &Records) -> Result<(Vec<Transaction>, Records), RecordE
     // First upgrade the format of every record. The empty id prefix matches all ids.
     let format_upgrades =
         KINDS.iter().map(|kind| (kind.name(), "", upgrade_format as MigrationStep));
+    let template_steps = templates::TEMPLATE_POINTERS
+        .map(|(kind, _)| (kind, "", templates::migrate_record as MigrationStep));
+    let steps = format_upgrades.chain(MIGRATION_STEPS.iter().copied()).chain(template_steps);
     let mut records = records.clone();
     let mut transactions = Vec::new();
     let mut batch_bytes = 0;
 
-    for (kind, id_prefix, step) in format_upgrades.chain(MIGRATION_STEPS.iter().copied()) {
+    for (kind, id_prefix, step) in steps {
         let snapshot = records.clone();
         for (key, stored_record) in snapshot.list_live(kind, id_prefix) {
             let to_record_error =

@@ -25,7 +25,7 @@ use serde_json::{Map, Value};
 
 use crate::kinds::RecordOf;
 use crate::kinds::model::Model;
-use crate::migrate::migrate;
+use crate::migrate::{migrate, remove_retired_keys};
 use crate::records::{RecordError, Records, TransactionOutcome, VersionedRecord};
 use crate::transaction::{
     DecodeError, RecordKey, RecordWrite, Transaction, decode_from, expect_end, expect_version,
@@ -241,12 +241,7 @@ fn translate_job(
     translated: &mut TranslatedRecords,
 ) -> serde_json::Result<()> {
     let LegacyJob { mut spec, status } = serde_json::from_slice(&stored_record.json)?;
-    // Remove the settings that no longer exist.
-    for (section, key) in [("parallel", "reduction"), ("recovery", "join_behind_above")] {
-        if let Some(section) = spec.get_mut(section).and_then(Value::as_object_mut) {
-            section.remove(key);
-        }
-    }
+    remove_retired_keys(&mut spec);
 
     let mut job = JobRecord::new(api::json::convert(&spec)?, status);
     for (name, value) in added_hyperparameters(&job.spec.algorithm) {

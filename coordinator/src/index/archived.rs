@@ -12,6 +12,7 @@ use std::time::Duration;
 use api::lock;
 use coordinator_core::filter::{Cell, CellKey, FieldFilter, Predicate};
 use coordinator_core::kinds::KINDS;
+use coordinator_core::migrate::migrate_templates;
 use coordinator_core::{RecordKey, VersionedRecord};
 use rusqlite::{Connection, ErrorCode, OptionalExtension, TransactionBehavior};
 use tokio::sync::watch;
@@ -22,8 +23,8 @@ use super::documents::{self, BatchDictionaries, StoredDocument};
 use super::select::RecordSelection;
 use super::table::{self, EncodedCells};
 
-/// Increase this whenever the tables or the meaning of a cell change.
-const INDEX_FORMAT: u32 = 6;
+/// Increase this whenever the tables, the meaning of a cell or the migration of records change.
+const INDEX_FORMAT: u32 = 7;
 /// Free space below which no more records should be archived.
 const MIN_FREE_BYTES: u64 = 16 << 20;
 /// How long a request waits for segments to load.
@@ -318,6 +319,11 @@ fn encode_entries(
         let mut compress = dictionaries.compressor();
         Vec::from_iter(chunk.iter_mut().map(|(key, record)| {
             let mut record = record.take()?;
+            // The leader migrates only the records in Raft. A damaged record is kept as it is, and
+            // its readers get the error.
+            if let Ok(Some(json)) = migrate_templates(&key.kind, &record.json) {
+                record.json = json.into();
+            }
             let cells = EncodedCells::from_record(key, &mut record);
             Some((record.version, cells, compress(key, &record.json)))
         }))

@@ -524,6 +524,25 @@ fn a_page_ends_before_it_gets_too_large() {
 }
 
 #[test]
+fn an_archived_pipeline_loses_the_retired_job_keys() {
+    let pipeline = |parallel: Value| {
+        let job = json!({ "name": "a", "algorithm": "linear", "parallel": parallel });
+        let step =
+            json!({ "name": "train", "action": { "start": { "kind": "job", "child": job } } });
+        json!({ "id": "p", "name": "p", "spec": { "definition": { "steps": [step] } }, "status": {} })
+    };
+    let stored = pipeline(json!({ "reduction": "deterministic" })).to_string();
+    let record = VersionedRecord { version: 1, json: stored.as_bytes().into() };
+
+    let folder = tempfile::tempdir().expect("a folder");
+    let archived = ArchiveIndex::open(folder.path(), "c").expect("opens");
+    archived.load(0, 1, [(RecordKey::new("pipeline", "p"), Some(record))]).expect("loads");
+
+    let loaded = archived.get("pipeline", "p").expect("reads").expect("there");
+    assert_eq!(serde_json::from_slice::<Value>(&loaded.json).expect("JSON"), pipeline(json!({})));
+}
+
+#[test]
 fn index_file_is_reused_unless_damaged_or_incompatible() {
     let (TestNode { archived, folder, .. }, _) = populated_node();
     assert!(archived.load(3, 30, []).is_err(), "it has accepted a gap");
