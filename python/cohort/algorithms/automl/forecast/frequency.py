@@ -133,10 +133,12 @@ class Frequency:
             days = numpy.busday_offset(to_datetime64(anchors), steps * self.count, "backward")
             return to_epoch_seconds(days) + anchors % DAY
 
-        months = to_datetime64(anchors, "M") + steps * self.count
+        one_month = numpy.timedelta64(1, "M")
+        months = to_datetime64(anchors, "M") + steps * self.count * one_month
         day = day_within(anchors, "M")
         target_days = to_epoch_seconds(months) + DAY * (30 if self.is_at_end else day)
-        return numpy.minimum(target_days, to_epoch_seconds(months + 1) - DAY) + anchors % DAY
+        last_days = to_epoch_seconds(months + one_month) - DAY
+        return numpy.minimum(target_days, last_days) + anchors % DAY
 
     def steps(self, anchor: int, times: numpy.ndarray) -> tuple[Any, Any]:
         """Returns each time's nearest step, and a mask of the times that are too far from it."""

@@ -166,7 +166,7 @@ def serving_table(
             "types": {name: it.type for name, it in table.columns.items()},
         }
         frame = read_source(table.db, {SOURCE: source_options}, SOURCE, path)
-        table = start(table.db, {}, {SOURCE: frame}, False)
+        table = start(table.db, {}, {SOURCE: frame})
 
     table.target = None
     return table
