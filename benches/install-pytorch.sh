@@ -4,12 +4,13 @@
 # Usage: benches/install-pytorch.sh VENV
 set -euo pipefail
 venv=${1:?usage: install-pytorch.sh VENV}
-[ -x "$venv/bin/torchrun" ] && "$venv/bin/python" -c 'import torch' 2>/dev/null && exit 0
+version=2.16.0
+[[ $("$venv/bin/python" -c 'import torch; print(torch.__version__)' 2>/dev/null) == "$version"* ]] && exit 0
 python3 -m venv "$venv"
 pip() { "$venv/bin/pip" install -q --disable-pip-version-check --no-warn-conflicts "$@"; }
 # `tests/run` has uv, which is faster.
 [ -x "${UV:-}" ] && pip() { "$UV" pip install -q --python "$venv/bin/python" "$@"; }
-pip --no-deps torch==2.16.0 nvidia-cuda-runtime==13.2.86 nvidia-cuda-cupti==13.2.86
+pip --no-deps "torch==$version" nvidia-cuda-runtime==13.2.86 nvidia-cuda-cupti==13.2.86
 pip filelock typing-extensions -U setuptools sympy networkx jinja2 fsspec numpy safetensors
 
 # PyTorch is linked against another 3 GB of GPU libraries, which it does not call without a GPU. Replace them

@@ -19,7 +19,7 @@ const EXIT_CONFLICT: i32 = 4;
 const EXIT_DENIED: i32 = 6;
 const INPUT_CSV: &str = "a,b\n0.9,0.1\n0.1,0.9\n";
 const REQUIREMENTS: &str =
-    "mlflow-skinny==3.18.2\nscikit-learn==1.9.1\npandas==3.1.2\nskops==0.16.0\n";
+    "mlflow-skinny==3.19.*\nscikit-learn==1.9.1\npandas==3.1.2\nskops==0.16.0\n";
 
 /// A user who runs CLI commands from a working directory.
 struct CliUser {
