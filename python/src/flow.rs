@@ -31,6 +31,10 @@ pub const PLAIN_FILES_VARIABLE: &str = "COHORT_PLAIN_FILES";
 /// The environment variable that lets a flow replace its previous run's tables in the output
 /// folder.
 const OUTPUT_CLAIM_VARIABLE: &str = "COHORT_FLOW_CLAIM";
+/// The [`Flow::reading`] of the flows that releases db08755 and 749135a6 stored.
+pub const STORED_READING: u32 = 2;
+/// The [`Flow::reading`] of new flows.
+pub const CURRENT_READING: u32 = 3;
 /// Half of Linux's size limit for an environment variable.
 const MAX_BYTES: usize = 64 << 10;
 const MAX_STEPS: usize = 100;
@@ -112,6 +116,9 @@ pub struct Flow {
     /// Whether output CSV files have a header.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub header: Option<bool>,
+    /// The version of the rules for parsing tables. The default is [`CURRENT_READING`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub reading: Option<u32>,
     /// The main table.
     pub source: FlowSection,
     /// Additional tables, by name.
@@ -317,10 +324,9 @@ impl Flow {
             }
         }
 
-        // `reading` is the version of the rules for parsing tables. Older commands stored in
-        // schedules and pipelines lack this key, and so keep the earlier rules.
-        let mut flow_json = json!(flow_without_uris);
-        flow_json["reading"] = json!(2);
+        // With this key, a command that a schedule or a pipeline stores keeps its rules.
+        flow_without_uris.reading = self.reading.or(Some(CURRENT_READING));
+        let flow_json = json!(flow_without_uris);
 
         let mut command = CommandSpec {
             channels,

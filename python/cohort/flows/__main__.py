@@ -6,6 +6,7 @@ import re
 import sys
 import tempfile
 from collections.abc import Mapping
+from functools import partial
 from pathlib import Path
 
 from ..distributed import open_partitioned_database
@@ -24,6 +25,7 @@ from .engine import (
 )
 from .profile import profile_table
 from .settings import Settings
+from .stored import run_with_its_reading
 from .table import SPLIT_NAMES, FlowTable
 
 # DuckDB's memory limit, which keeps the whole process below 500 MB on four cores.
@@ -105,6 +107,14 @@ def run(
     memory_mib: int = MEMORY_MIB,
 ) -> Settings:
     """Writes the tables to `output` and the model to `model_dir`, and returns the report."""
+    report = run_with_its_reading(flow, partial(run_once, paths, output, model_dir, memory_mib))
+    (output / "report.json").write_text(json.dumps(report))
+    return report
+
+
+def run_once(
+    paths: Mapping[str, Path], output: Path, model_dir: Path, memory_mib: int, flow: Settings
+) -> Settings:
     notes = list[str]()
 
     # Avoid /tmp, which may be in memory, and the output's parent, which is uploaded to the store.
@@ -148,8 +158,6 @@ def run(
                 print(
                     f"a request needs the columns {format_list(model.save(table, model_dir), 30)}"
                 )
-
-    (output / "report.json").write_text(json.dumps(report))
     return report
 
 

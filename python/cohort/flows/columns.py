@@ -282,6 +282,7 @@ def encode(table: FlowTable, settings: Settings) -> None:
     for name, column in table.selected_columns(
         settings, () if "columns" in settings else ("text",)
     ).items():
+        table.check_legacy_text_use(name)
         # Every target class needs a label, even if it is absent from the training split.
         rows = table.sql if name == table.target and method != "frequency" else table.training()
         counts = dict(

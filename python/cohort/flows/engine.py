@@ -3,6 +3,7 @@
 import json
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
+from dataclasses import replace
 from pathlib import Path
 
 import duckdb
@@ -14,7 +15,7 @@ from ..reading.database import format_database_error
 from ..reading.exports import is_server_uri, source_kind
 from ..reading.sources import files_of
 from . import columns, conversion, joins, rows
-from .settings import Settings, load_step_schema, resolve_settings, step_fields
+from .settings import STORED_READING, Settings, load_step_schema, resolve_settings, step_fields
 from .table import FlowTable
 
 SOURCE = "source"
@@ -25,6 +26,8 @@ class StepError(InputError):
         """Creates the error. `step` is one-based, or 0 for a source table."""
         super().__init__(f"{location}: {reason}")
         self.step, self.reason = step, reason if step else str(self)
+        # Set when a step fails: the source columns that `legacy` reads as text.
+        self.legacy_text_columns: list[str] = []
 
 
 @contextmanager
@@ -72,13 +75,16 @@ def read_source(
         frame = read(db, path or options["uri"], options, limit)
         if not frame.rows:
             raise InputError("it has no rows")
+        if name == SOURCE and "source_note" in flow:
+            return replace(frame, notes=[flow["source_note"], *frame.notes])
         return frame
 
 
 def check_single_split(flow: Settings, name: str, path: Path | None) -> None:
     """Rejects a folder with several splits, because reading it whole would put test rows among the training rows."""
     settings = source_settings(flow)[name]
-    if not (path and path.is_dir()) or "format" in settings or settings.get("legacy"):
+    has_earlier_rules = flow.get("reading") == STORED_READING or settings.get("legacy")
+    if not (path and path.is_dir()) or "format" in settings or has_earlier_rules:
         return
 
     with attribute_errors(0, f"table `{name}`"):
@@ -164,6 +170,14 @@ class StepRunner:
         for number, step in enumerate(self.steps, 1):
             self.number = number
             self.table.notes = []
-            with attribute_errors(self.number, f"step {self.number} ({step.get('type')})"):
-                self.apply(step.get("type", ""), self.keys(self.number, self.table.notes))
+            try:
+                with attribute_errors(self.number, f"step {self.number} ({step.get('type')})"):
+                    self.apply(step.get("type", ""), self.keys(self.number, self.table.notes))
+            except StepError as failure:
+                frames = (self.table.source, *self.table.others.values())
+                all_columns = (pair for it in frames for pair in it.columns.items())
+                failure.legacy_text_columns = [
+                    name for name, it in all_columns if it.is_legacy_text
+                ]
+                raise
             yield self.number, self.table.notes

@@ -22,6 +22,7 @@ from .engine import (
 )
 from .profile import SAMPLE_ROWS, profile_table
 from .settings import Settings
+from .stored import run_with_its_reading
 from .table import FlowTable
 
 # Sample size for joined tables. A smaller sample would leave rows without their matches.
@@ -56,49 +57,60 @@ class Previewer:
         settings = source_settings(flow)[name]
         # A DataFrame's index column is read only if the flow mentions it.
         mentions_index = [it in json.dumps(flow) for it in ("_c0", "Unnamed: 0")]
-        fingerprint = json.dumps([settings, mentions_index, version(path)], sort_keys=True)
+        inputs = [settings, mentions_index, version(path), flow.get("source_note")]
+        fingerprint = json.dumps(inputs, sort_keys=True)
 
-        file = self.folder / f"{name.encode().hex()}.parquet"
-        if self.samples.get(name, [None])[0] != fingerprint:
-            self.samples.pop(name, None)
+        # A stored flow may be read both with and without `legacy`, so cache them separately.
+        cache_key = f"{name} {settings.get('legacy') is True}"
+        file = self.folder / f"{cache_key.encode().hex()}.parquet"
+        if self.samples.get(cache_key, [None])[0] != fingerprint:
+            self.samples.pop(cache_key, None)
             max_rows = SAMPLE_ROWS if name == SOURCE else MAX_JOINED_ROWS
             check_single_split(flow, name, path)
             frame = read_source(db, flow, name, path, max_rows + 1)
             db.all(f"COPY (FROM {frame.sql} WHERE place < {max_rows}) TO {literal(str(file))}")
             sql = f"read_parquet({listed_paths([file])}, hive_partitioning = false)"
-            self.samples[name] = (
+            self.samples[cache_key] = (
                 fingerprint,
                 replace(frame, sql=sql, rows=min(frame.rows, max_rows)),
                 frame.rows > max_rows,
             )
 
         db.files.append(file)
-        return self.samples[name][1:]
+        return self.samples[cache_key][1:]
 
     def preview(
         self, flow: Settings, paths: Mapping[str, Path], step: int | None = None
     ) -> Settings:
         """Previews the table after `step`: 0 is the source, None the last step. Errors go in the result."""
-        result = Settings(stages=[], tables={}, error=None, step=None, is_sample=False)
-        result.update(rows=[], parts={}, profile=[], warnings=[])
-        notes = list[str]()
+        result = Settings()
         scratch = self.folder / "scratch"
-        scratch.mkdir(parents=True, exist_ok=True)
+
+        def attempt(flow: Settings) -> None:
+            result.update(stages=[], tables={}, error=None, step=None, is_sample=False)
+            result.update(rows=[], parts={}, profile=[], warnings=[])
+            notes = list[str]()
+            scratch.mkdir(parents=True, exist_ok=True)
+
+            try:
+                with Database(scratch) as db:
+                    frames = {}
+                    for name in source_settings(flow):
+                        frames[name], has_more = self.sample(db, flow, name, paths.get(name))
+                        result["is_sample"] |= has_more
+                        source_notes = frames[name].notes
+                        notes += [
+                            it if name == SOURCE else f"`{name}`: {it}" for it in source_notes
+                        ]
+                    db.lock()
+                    run_steps_into(result, start(db, flow, frames), flow, notes, step)
+            finally:
+                shutil.rmtree(scratch)
 
         try:
-            with Database(scratch) as db:
-                frames = {}
-                for name in source_settings(flow):
-                    frames[name], has_more = self.sample(db, flow, name, paths.get(name))
-                    result["is_sample"] |= has_more
-                    source_notes = frames[name].notes
-                    notes += [it if name == SOURCE else f"`{name}`: {it}" for it in source_notes]
-                db.lock()
-                run_steps_into(result, start(db, flow, frames), flow, notes, step)
+            run_with_its_reading(flow, attempt)
         except StepError as failure:
             result["error"] = {"step": failure.step, "message": failure.reason}
-        finally:
-            shutil.rmtree(scratch)
         return result
 
 

@@ -16,6 +16,9 @@ else:
     import tomli as tomllib
 
 Settings = dict[str, Any]
+# The values of a flow's `reading`, the version of the rules for parsing tables. See `stored.py`.
+STORED_READING = 2
+CURRENT_READING = 3
 LIST_ELEMENT_KINDS = {
     "columns": "column",
     "choices": "choice",

@@ -11,7 +11,7 @@ from dataclasses import replace
 from ..files import MAX_COLUMNS, InputError, format_value
 from ..reading import Column, Database, Frame
 from ..reading.database import SQL_TYPES, cast_to_supported_type, is_wide_integer, unique
-from .settings import Settings, unknown_name_error
+from .settings import STORED_READING, Settings, unknown_name_error
 
 # Indexed by the value of the `part` column.
 SPLIT_NAMES = ("train", "validation", "test")
@@ -64,6 +64,9 @@ class FlowTable:
         self.whole = set((flow.get("source") or {}).get("types") or ())
 
         self.is_legacy = str((flow.get("source") or {}).get("legacy")).lower() == "true"
+        # See `stored.py` for these two.
+        self.has_stored_reading = flow.get("reading") == STORED_READING
+        self.is_first_attempt = "is_first_attempt" in flow
         # The reason why the flow cannot be applied to requests, or empty if it can.
         self.unservable_reason = ""
 
@@ -102,11 +105,17 @@ class FlowTable:
 
     def check_text_use(self, name: str) -> None:
         """Rejects a column of amounts as text, which could mean either `$5.00` or `5.0`."""
-        if self.columns[name].is_detected_amount:
+        self.check_legacy_text_use(name)
+        if self.columns[name].is_detected_amount and not self.has_stored_reading:
             raise InputError(
                 f"column {format_value(name)} has amounts that were read as numbers, but is used as "
                 'text: declare it in `types`, as "text" to keep the units or as "number" to drop them'
             )
+
+    def check_legacy_text_use(self, name: str) -> None:
+        """Ends a stored flow's first attempt if `legacy` would give a step text instead of this column."""
+        if self.is_first_attempt and self.columns[name].is_legacy_text:
+            raise InputError(f"column {format_value(name)} is used as text")
 
     def training(self) -> str:
         """Returns SQL for the training rows, splitting first if necessary."""

@@ -72,6 +72,8 @@ class Column:
     doubt: str = ""
     # Whether the reader removed a unit such as `$` or `%`, although no type was declared.
     is_detected_amount: bool = False
+    # Whether the `legacy` option would read this column as text.
+    is_legacy_text: bool = False
     # For zoned timestamps: the hidden column with their UTC offset in minutes.
     offset: str = ""
     # In a data preparation flow: the source columns from which this column is computed.

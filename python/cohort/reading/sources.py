@@ -111,7 +111,7 @@ def read(
             if parsed_table.direct
             else load_normalized_csv(db, parsed_table, normalized_csv)
         )
-        frame = build_frame(db, parsed_table, rows_sql, options)
+        frame = build_frame(db, parsed_table, rows_sql, parquet_types, options)
         notes = [it.replace(export_file.name, "the database") for it in frame.notes]
         return replace(frame, notes=[*source_notes, *notes])
     except InputError as input_error:
@@ -280,7 +280,11 @@ def load_parquet(
 
 
 def build_frame(
-    db: Database, parsed_table: table.Table, rows: str, options: Mapping[str, Any]
+    db: Database,
+    parsed_table: table.Table,
+    rows: str,
+    parquet_types: Mapping[str, str],
+    options: Mapping[str, Any],
 ) -> Frame:
     columns = dict[str, Column]()
     column_layouts = list[Json]()
@@ -309,11 +313,13 @@ def build_frame(
             has_local_time = False
 
         is_declared = column["name"] in options.get("types", ())
+        is_converted = parquet_types.get(column["name"]) == "VARCHAR" and column["type"] != "text"
         columns[name] = Column(
             f"c{index}",
             column["type"],
             column.get("doubt", ""),
             is_detected_amount=bool(column["unit"]) and not is_declared,
+            is_legacy_text=bool(column["unit"]) or (is_converted and not is_declared),
             offset=f"o{index}" if has_local_time else "",
         )
         column_layouts.append({**column, "zone": zone if has_local_time else None})

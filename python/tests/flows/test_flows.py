@@ -532,6 +532,24 @@ def test_steps_take_amounts_as_text_only_on_request(flows, tmp_path, steps, expe
     if steps[0]["type"] != "sql":
         assert next(csv.reader([flows.ask('"$1,147.93",12 %')])) == rows[0]
 
+    # A stored flow keeps its result without either key.
+    assert flows.run(AMOUNTS, *steps, reading=2)["data"][1:] == rows
+    assert "amounts are text" in flows.report["notes"][0]
+    preview = Previewer(tmp_path / "stored").preview(*flows.flow(AMOUNTS, steps, reading=2))
+    assert preview["rows"] == rows
+
+
+def test_a_stored_flow_encodes_amounts_as_text(flows: Flows) -> None:
+    encode = step("encode", columns=["price"])
+    legacy_result = flows.run(AMOUNTS, encode, source={"legacy": True})
+    assert flows.run(AMOUNTS, encode, reading=2) == legacy_result
+    assert flows.run(AMOUNTS, encode) != legacy_result
+
+
+def test_an_unknown_reading_is_refused(flows: Flows) -> None:
+    with pytest.raises(InputError, match="expected 2 or 3"):
+        flows.run(AMOUNTS, reading=4)
+
 
 def test_declared_amounts_become_text_without_their_units(flows: Flows) -> None:
     convert = step("convert", columns=["price"], to="text")
@@ -562,6 +580,9 @@ def test_a_folder_with_several_splits_is_read_only_on_request(tmp_path: Path) ->
     assert "several splits" in preview["error"]["message"]
     assert count_rows(format="files") == 3
 
+    stored_flow = {"source": {}, "reading": 2}
+    assert run(stored_flow, paths, tmp_path / "output", tmp_path / "model")["rows"]["data"] == 3
+
 
 def test_a_mistake_beside_amounts_is_reported_as_it_is(flows):
     with pytest.raises(InputError, match=r"step 2 \(drop\): there is no column `x`"):
@@ -571,6 +592,7 @@ def test_a_mistake_beside_amounts_is_reported_as_it_is(flows):
 @pytest.mark.parametrize(
     ("keys", "expected"),
     [
+        ({"reading": 3}, "5.0,3"),
         ({"reading": 2}, "5.0,3"),
         ({"reading": 2, "source": {"legacy": True}}, "$5.00,3 %"),
         # `reading` is the version of the parsing rules. A flow scheduled by release a4043d3 lacks this key.

@@ -5,7 +5,10 @@ use std::collections::BTreeMap;
 
 use api::spec::buckets::is_object_uri;
 use coordinator_core::kinds::flow::FlowSpec;
-use python::flow::{Flow, FlowSection, StepType, URI_FORMS, is_database_uri, schema};
+use python::flow::{
+    CURRENT_READING, Flow, FlowSection, STORED_READING, StepType, URI_FORMS, is_database_uri,
+    schema,
+};
 use serde_json::{Value, json};
 
 use super::form;
@@ -92,7 +95,10 @@ impl FlowDraft {
     pub(super) fn from_spec(
         FlowSpec { file, output, secrets }: FlowSpec,
     ) -> serde_json::Result<Self> {
-        Ok(Self { flow: serde_json::from_value(Value::Object(file))?, output, secrets })
+        let mut flow: Flow = serde_json::from_value(Value::Object(file))?;
+        // The records of releases up to 749135a6 lack this key.
+        flow.reading = flow.reading.or(Some(STORED_READING));
+        Ok(Self { flow, output, secrets })
     }
 
     /// Creates a draft from the "New flow" form. The form's `uri` overrides the one in the flow
@@ -105,6 +111,7 @@ impl FlowDraft {
             None => Flow::default(),
         };
         flow.name = None;
+        flow.reading = flow.reading.or(Some(CURRENT_READING));
         flow.source.extend(form.get("uri").map(|uri| ("uri".to_owned(), json!(uri))));
 
         for values in flow.tables.values_mut().chain([&mut flow.source]) {
@@ -281,6 +288,15 @@ mod tests {
         {
             assert!(submit_forms(&mut draft, &[invalid_request]).is_err(), "{invalid_request:?}");
         }
+    }
+
+    #[test]
+    fn a_saved_flow_keeps_its_reading() {
+        let reading_of = |spec| FlowDraft::from_spec(spec).expect("valid").flow.reading;
+        assert_eq!(reading_of(FlowSpec::default()), Some(STORED_READING));
+
+        let draft = FlowDraft::from_form(&FormFields::parse(b"uri=/a.csv")).expect("valid");
+        assert_eq!(reading_of(draft.to_spec().expect("valid")), Some(CURRENT_READING));
     }
 
     #[test]

@@ -25,6 +25,7 @@ from ...flows.engine import (
 )
 from ...flows.profile import profile_table
 from ...flows.settings import Settings
+from ...flows.stored import run_with_its_reading
 from ...flows.table import FlowTable
 from ...reading import Column, Database, Frame, zones
 from ...reading.database import NUMERIC_TYPES
@@ -127,7 +128,7 @@ def prepare(
     flow["target"] = settings["target"] or flow.get("target")
     if not flow["target"]:
         raise InputError('the flow has no target: add a line such as target = "price"')
-    return prepare_fn(settings, paths, folder, flow)
+    return run_with_its_reading(flow, partial(prepare_fn, settings, paths, folder))
 
 
 @contextmanager
