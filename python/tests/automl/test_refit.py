@@ -113,7 +113,9 @@ def test_a_search_from_before_sampling_resumes_on_the_whole_table(tmp_path):
     path = tmp_path / "checkpoints" / CHECKPOINT_FILE
     arrays = dict(numpy.load(path))
     state = json.loads(str(arrays["state"]))
-    assert state.pop("may_sample") and "refit_shards" not in state["candidates"][0]
+    assert state.pop("may_sample")
+    for candidate in state["candidates"]:
+        assert not candidate.pop("refit_shards")
     numpy.savez(path, **arrays | {"state": json.dumps(state)})
 
     log = finish_job(start_job(tmp_path, rows, settings))
