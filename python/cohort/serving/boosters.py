@@ -76,7 +76,8 @@ def import_without_estimators() -> None:
     try:
         # Loading the model reports a missing package.
         with contextlib.suppress(ImportError):
-            importlib.import_module("xgboost")
+            # Newer versions import this submodule only on first use, which `accept_old_pickles` is.
+            importlib.import_module("xgboost.sklearn")
     finally:
         del sys.modules["sklearn"]
 
