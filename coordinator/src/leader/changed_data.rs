@@ -6,9 +6,8 @@ use std::time::Duration;
 
 use api::config::StoreSection;
 use api::records::{Phase, Workload};
-use api::spec::transform::KIND_TRANSFORM;
 use api::{Name, WorkloadSpec};
-use coordinator_core::kinds::labeling::KIND_LABELING;
+use coordinator_core::kinds::parent_hooks;
 use coordinator_core::{Records, tenant};
 use store::DataChanges;
 use tonic::Status;
@@ -28,9 +27,7 @@ pub(super) async fn check_workload(
     new_spec: Option<WorkloadSpec>,
 ) -> Result<(), Status> {
     let will_restart = matches!(workload.status.phase, Phase::Stopped | Phase::Failed);
-    // Transforms and labeling jobs are meant to resume after their input has been corrected.
-    let parent_kind = workload.parent.as_ref().map(|parent| parent.kind.as_str());
-    let expects_corrections = matches!(parent_kind, Some(KIND_TRANSFORM | KIND_LABELING));
+    let expects_corrections = parent_hooks(workload.parent.as_ref()).resumes_on_changed_data;
     if !matches!(workload.spec, WorkloadSpec::Command(_)) || !will_restart || expects_corrections {
         return Ok(());
     }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use api::audit::AuditActor;
 use api::caller::{AuthMethod, Caller, Role};
 use api::config::StoreSection;
-use api::protocol::command::{ApplyRequest, Command, MAX_COMMAND_BYTES};
+use api::protocol::command::{Command, MAX_COMMAND_BYTES};
 use api::protocol::query::{Condition, Operator, Query, QueryPage, QueryProjection};
 use api::records::{KIND_JOB, KIND_WORKLOAD, Workload};
 use api::spec::WorkloadSpec;
@@ -17,8 +17,8 @@ use api::spec::address::{SpecAddress, collect_addresses};
 use api::spec::command::KIND_COMMAND;
 use api::tracking::KIND_ANY_RUN;
 use api::{Generation, JobSpec, pb};
-use coordinator_core::kinds::team::{ApiKey, Project, User, UserSpec};
-use coordinator_core::kinds::{KINDS, Kind, run};
+use coordinator_core::kinds::team::{ApiKey, Project};
+use coordinator_core::kinds::{KINDS, Kind, hooks_for, run};
 use coordinator_core::leader::name_to_claim;
 use coordinator_core::ownership::{StoreOwnership, cluster_tag};
 use coordinator_core::permissions::{AccessRequest, Permissions};
@@ -141,8 +141,9 @@ impl CommandExecutor {
             Command::Apply(apply) if apply.kind == Project::NAME => {
                 self.check_project_name(&records, apply.name.as_str()).await?;
             }
-            Command::Apply(apply) if apply.kind == User::NAME => {
-                check_first_member(&records, apply)?;
+            Command::Apply(apply) => {
+                (hooks_for(&apply.kind).check_request)(&records, apply)
+                    .map_err(Status::failed_precondition)?;
             }
             Command::StoredRuns { filter } => {
                 let records = Records::clone(&records);
@@ -505,21 +506,6 @@ impl CommandExecutor {
         let stacks = if wants_live_stacks { StackSelection::Live } else { StackSelection::Stored };
         json_reply(to_json(&self.flight_logs.report(leadership, &job, generation, stacks).await?))
     }
-}
-
-/// Rejects the first member of a project while roles are off, unless the request allows it.
-fn check_first_member(records: &Records, apply: &ApplyRequest) -> Result<(), Status> {
-    // The leader's queue reports an invalid spec.
-    let Ok(spec) = serde_json::from_value::<UserSpec>(apply.spec.clone()) else { return Ok(()) };
-    if apply.without_roles || !spec.needs_roles(records) {
-        return Ok(());
-    }
-    Err(Status::failed_precondition(format!(
-        "roles are off, so the jobs of user `{}` could read the cluster's token: an administrator \
-         must first run `cluster roles on`, or pass --without-roles to `cluster user` or \
-         `cluster team apply`",
-        apply.name
-    )))
 }
 
 /// Returns the resource that a command targets, for the audit log.

@@ -7,6 +7,7 @@
 use std::borrow::Cow;
 
 use api::ids::{ModelId, Name};
+use api::protocol::command::ApplyRequest;
 use api::records::{AnyRecord, RecordRef};
 use api::spec::WorkloadSpec;
 use serde_json::Value;
@@ -42,6 +43,8 @@ pub struct KindHooks {
     pub(crate) workload_templates: fn(&AnyRecord) -> Vec<WorkloadSpec>,
     /// Returns the models that the record serves, and whose ignored settings it therefore reports.
     pub(crate) served_models: fn(&AnyRecord) -> Vec<String>,
+    /// Returns why a user's request is refused. Records that the leader creates are not checked.
+    pub check_request: fn(&Records, &ApplyRequest) -> Result<(), String>,
     /// Called after a request is admitted.
     pub(crate) on_applied: fn(&mut DecisionBuilder, &Records, AdmittedRequest<'_>) -> HookResult,
     /// Called with the old and new status when the named record's status changes. If the hook
@@ -62,6 +65,8 @@ pub struct KindHooks {
     /// Whether an ended record can run again, so its source folders must be kept even after it is
     /// archived.
     pub keeps_sources: bool,
+    /// Whether the record's command is meant to resume after its input has been corrected.
+    pub resumes_on_changed_data: bool,
     /// Whether the record's command holds the user's files. That command stays in Raft and never
     /// expires, its name cannot be reused, and users cannot resume or delete it.
     pub(crate) preserves_child_command: bool,
@@ -93,6 +98,7 @@ impl KindHooks {
         references: |record| Cow::Borrowed(&record.spec),
         workload_templates: |_| Vec::new(),
         served_models: |_| Vec::new(),
+        check_request: |_, _| Ok(()),
         on_applied: |_, _, _| Ok(()),
         on_reconciled: |_, _, _, _, _| (),
         on_child_resumed: |_, _, _| (),
@@ -101,6 +107,7 @@ impl KindHooks {
         on_removed: |_, _, _, _| (),
         find_model_dependent: |_, _| None,
         keeps_sources: false,
+        resumes_on_changed_data: false,
         preserves_child_command: false,
         starts_after_claims: false,
         skips_approval: false,

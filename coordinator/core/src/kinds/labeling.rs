@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 pub use self::spec::{DEFAULT_ACCURACY, LabelingSpec, LabelingSpecError, LabelingTask};
+use super::hooks::KindHooks;
 use super::kind::{ChildAction, Kind, ListRow, ReconcilePlan, RecordOf};
 use super::links::{LineageLink, LineageLinks, LineageNode};
 use super::publish;
@@ -69,6 +70,8 @@ impl Kind for Labeling {
         "In a labeling job, annotators label text, images or videos. A model can take over the easy ones.",
         "cluster label photos --task image-classes --classes cat,dog --output labels",
     ];
+    const HOOKS: &'static KindHooks =
+        &KindHooks { resumes_on_changed_data: true, ..KindHooks::NONE };
     const PLURAL: Option<&'static str> = Some("labeling jobs");
     type Spec = LabelingSpec;
     type Status = LabelingStatus;

@@ -87,11 +87,11 @@ pub fn by_name(name: &str) -> Option<&'static dyn AnyKind> {
 }
 
 /// Returns a kind's hooks, or no-op hooks for an unknown kind.
-pub(crate) fn hooks_for(kind: &str) -> &'static KindHooks {
+pub fn hooks_for(kind: &str) -> &'static KindHooks {
     by_name(kind).map_or(&KindHooks::NONE, |kind| kind.hooks())
 }
 
 /// Returns the hooks of a workload's parent.
-pub(crate) fn parent_hooks(parent: Option<&RecordRef>) -> &'static KindHooks {
+pub fn parent_hooks(parent: Option<&RecordRef>) -> &'static KindHooks {
     parent.map_or(&KindHooks::NONE, |parent| hooks_for(&parent.kind))
 }

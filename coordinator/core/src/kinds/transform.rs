@@ -291,6 +291,7 @@ impl Kind for Transform {
     const HOOKS: &'static KindHooks = &KindHooks {
         find_model_dependent: transform_using,
         on_child_resumed: revise_command,
+        resumes_on_changed_data: true,
         served_models: |transform| {
             Vec::from_iter(transform.spec["model"].as_str().map(str::to_owned))
         },

@@ -1,5 +1,6 @@
 //! Users, with their roles.
 
+use api::protocol::command::ApplyRequest;
 use std::collections::BTreeMap;
 
 use api::caller::Role;
@@ -39,7 +40,7 @@ pub struct UserSpec {
 impl UserSpec {
     /// Returns whether this user would be the first to have a role in a project while roles are
     /// off. An earlier member shows that an administrator has chosen to go without roles.
-    pub fn needs_roles(&self, records: &Records) -> bool {
+    fn needs_roles(&self, records: &Records) -> bool {
         self.is_member()
             && !team::roles_enabled(records)
             && !read_all::<User>(records).iter().any(|user| user.spec.is_member())
@@ -81,6 +82,7 @@ impl Kind for User {
     const EMPTY_LIST_HELP: [&'static str; 2] = super::Roles::EMPTY_LIST_HELP;
     const HOOKS: &'static KindHooks = &KindHooks {
         defines_permissions: true,
+        check_request: check_first_member,
         on_delete: |_, records, key| check_not_last_administrator(records, &key.id),
         ..KindHooks::NONE
     };
@@ -138,4 +140,19 @@ impl Kind for User {
             vec![json!(user.spec.title), json!(user.spec.subject)],
         )
     }
+}
+
+/// Rejects the first member of a project while roles are off, unless the request allows it.
+fn check_first_member(records: &Records, apply: &ApplyRequest) -> Result<(), String> {
+    // `admit` reports an invalid spec.
+    let Ok(spec) = serde_json::from_value::<UserSpec>(apply.spec.clone()) else { return Ok(()) };
+    if apply.without_roles || !spec.needs_roles(records) {
+        return Ok(());
+    }
+    Err(format!(
+        "roles are off, so the jobs of user `{}` could read the cluster's token: an administrator \
+         must first run `cluster roles on`, or pass --without-roles to `cluster user` or \
+         `cluster team apply`",
+        apply.name
+    ))
 }
