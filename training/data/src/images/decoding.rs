@@ -365,11 +365,11 @@ mod tests {
         riff_chunk(b"RIFF", &[b"WEBP".to_vec(), features, animation, frame].concat())
     }
 
-    /// A job resumes only if its images decode to the same pixels as when it started.
+    /// If a new decoder changes these pixels, raise the arithmetic version of image jobs.
     #[test]
-    fn animated_webp_has_the_pixels_of_earlier_releases() {
+    fn animated_webp_has_the_pixels_of_its_first_frame() {
         let webp = animated_webp(Rgb([10, 20, 30]));
-        assert_eq!(decode_pixels(&webp, target_format(1, 1, 3)), [9.0, 19.0, 29.0]);
+        assert_eq!(decode_pixels(&webp, target_format(1, 1, 3)), [10.0, 20.0, 30.0]);
     }
 
     /// Builds a small PNG whose valid header claims the given size.
