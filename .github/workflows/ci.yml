@@ -44,16 +44,17 @@ jobs:
           chmod 755 "$RUNNER_TEMP/micromamba"
       # The tests install Debian's packages, and make mounts and namespaces, so they run as root in a privileged container.
       # The volumes are there because an overlay cannot be written to another overlay.
-      - name: Run the tests, and all of them for a tag
+      - name: Run the first tier and the short tests, or all tests for a tag
         run: |
-          tier=()
-          if [ "$GITHUB_REF_TYPE" = tag ]; then tier=(--all); fi
+          parts=(short)
+          if [ "$GITHUB_REF_TYPE" = tag ]; then parts=(); fi
           docker run --rm --init --privileged --shm-size 4g --volume /tmp --volume /var/lib/containers \
             --volume "$PWD:/cohort" --workdir /cohort --volume "$RUNNER_TEMP/micromamba:/usr/local/bin/micromamba:ro" \
             --env CI --env CARGO_INCREMENTAL=0 "rust:$RUST-bookworm" bash -ec '
               git config --global safe.directory /cohort
               rustup component add clippy rustfmt
-              exec bash tests/run "$@"' -- "${tier[@]}"
+              bash tests/run
+              exec bash tests/run --rest "$@"' -- "${parts[@]}"
 
   # The README's commands as most people run them: without root, and with Ubuntu's restriction of user namespaces.
   ordinary-user:
@@ -77,6 +78,7 @@ jobs:
           rustup default "$RUST"
       - run: bash examples/gpt/run.sh
       - run: bash tests/run
+      - run: bash tests/run --rest short
 
   packages:
     if: github.ref_type == 'tag'

@@ -7,6 +7,7 @@ Uncommitted and untracked files count as changed.
 """
 
 import json
+import re
 import shlex
 import subprocess
 import sys
@@ -17,12 +18,27 @@ from pathlib import Path
 END_TO_END_TESTS = "tests/cluster/"
 # The package of the `cluster` program, which also owns the end-to-end tests.
 PROGRAM = "cohort"
+PYTHON_FOLDERS = ("python/cohort/", "python/tests/")
 # Files that decide how every crate is built or tested.
 WORKSPACE_FILES = ("Cargo.", "clippy.toml", ".config/", "tests/run", "tests/tools/")
 # Files that a crate uses from outside its folder.
 OUTSIDE_FILES = {
-    "tests/gpu/": ["cohort-collective", "cohort-cuda", "cohort-inference", "cohort-ops"],
-    "examples/": [PROGRAM],
+    "tests/gpu/": [
+        "cohort-algorithms",
+        "cohort-collective",
+        "cohort-cuda",
+        "cohort-gpu-bench",
+        "cohort-inference",
+        "cohort-ops",
+        "cohort-trainer",
+    ],
+    "tests/export.py": ["cohort-algorithms"],
+    "tests/import.py": ["cohort-algorithms"],
+    "tests/cluster/reference_pages/golden.rs": [PROGRAM],
+    "docs/reference/commands.md": [PROGRAM],
+    "docs/reference/ignored-settings.md": ["cohort-sagemaker"],
+    "docs/reference/sagemaker-operations.md": ["cohort-sagemaker"],
+    "examples/": [PROGRAM, "cohort-algorithms", "cohort-data"],
     "cluster.toml": ["cohort-api"],
 }
 
@@ -32,7 +48,7 @@ class Workspace:
     """The crates, end-to-end modules and areas of the repository."""
 
     packages: dict[str, str]  # by folder, with a final slash
-    modules: set[str]
+    modules: dict[str, str]  # the Rust source of each
     areas: dict[str, list[str]]
     tools: dict[str, list[str]]
 
@@ -51,13 +67,18 @@ def longest_prefix(path: str, prefixes: list[str]) -> str | None:
     return max((prefix for prefix in prefixes if path.startswith(prefix)), key=len, default=None)
 
 
+def module_of(path: str) -> str:
+    """Returns the top-level module that a file of the end-to-end tests is named after."""
+    return Path(path.removeprefix(END_TO_END_TESTS).split("/")[0]).stem
+
+
 def affected_packages(path: str, workspace: Workspace) -> list[str]:
     """Returns the packages whose own tests a change to `path` affects."""
     if path.startswith(WORKSPACE_FILES):
         return list(workspace.packages.values())
     if prefix := longest_prefix(path, list(OUTSIDE_FILES)):
         return OUTSIDE_FILES[prefix]
-    if path.startswith(("python/cohort/", "python/tests/")):
+    if path.startswith(PYTHON_FOLDERS):
         return []
     folder = longest_prefix(path, list(workspace.packages))
     return [workspace.packages[folder]] if folder else []
@@ -66,14 +87,17 @@ def affected_packages(path: str, workspace: Workspace) -> list[str]:
 def affected_modules(path: str, workspace: Workspace) -> set[str]:
     """Returns the end-to-end modules that a change to `path` affects."""
     if path.startswith(END_TO_END_TESTS):
-        module = Path(path.removeprefix(END_TO_END_TESTS).split("/")[0]).stem
+        module = module_of(path)
         if module in workspace.modules:
-            return {module}
+            use = re.compile(rf"crate::({{[^;]*\b)?{module}\b|cluster/{module}/")
+            return {module} | {
+                name for name, source in workspace.modules.items() if use.search(source)
+            }
     folder = longest_prefix(path, list(workspace.packages))
     if folder and path.startswith(f"{folder}tests/"):
         return set()
     area = longest_prefix(path, list(workspace.areas))
-    return set(workspace.areas[area]) if area else workspace.modules
+    return set(workspace.areas[area]) if area else set(workspace.modules)
 
 
 def find_affected(paths: list[str], workspace: Workspace) -> Affected:
@@ -82,8 +106,8 @@ def find_affected(paths: list[str], workspace: Workspace) -> Affected:
     for path in paths:
         affected.packages.update(affected_packages(path, workspace))
         affected.modules.update(affected_modules(path, workspace))
-        if path.endswith((".py", "ruff.toml")):
-            affected.tools.update(["lints", "pytest"])
+        if path.endswith((".py", "ruff.toml")) or path.startswith(PYTHON_FOLDERS):
+            affected.tools.update(["lints", "mlflow", "pytest", "rights"])
 
     if affected.modules or "cohort-checkpoint" in affected.packages:
         affected.tools.add("moto")
@@ -104,10 +128,13 @@ def run(*command: str) -> str:
 def read_workspace(crates: list[dict]) -> Workspace:
     """Reads the workspace from the current folder and cargo's metadata."""
     settings = tomllib.loads(Path("tests/areas.toml").read_text())
-    modules = {path.stem for path in Path(END_TO_END_TESTS).glob("*.rs")} - {"main"}
-    modules |= {path.parent.name for path in Path(END_TO_END_TESTS).glob("*/mod.rs")} - {"common"}
+    modules: dict[str, str] = {}
+    for path in Path(END_TO_END_TESTS).rglob("*.rs"):
+        module = module_of(str(path))
+        if module not in ("main", "common"):
+            modules[module] = modules.get(module, "") + path.read_text()
     for name, listed in (settings["areas"] | settings["tools"]).items():
-        if unknown := sorted(set(listed) - modules):
+        if unknown := sorted(set(listed) - modules.keys()):
             sys.exit(
                 f"error: tests/areas.toml: `{name}` lists {unknown}, expected modules of {END_TO_END_TESTS}"
             )

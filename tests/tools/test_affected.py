@@ -34,14 +34,17 @@ def test_the_lock_file_affects_every_crate(find):
     assert find("Cargo.lock").packages >= {"cohort", "cohort-ops", "cohort-console"}
 
 
-def test_a_changed_test_affects_only_itself(find):
-    assert find("tests/cluster/sagemaker/setup.rs").modules == {"sagemaker"}
+def test_a_changed_test_affects_itself_and_its_users(find):
+    assert find("tests/cluster/crates.rs").modules == {"crates"}
+    assert find("tests/cluster/documents.rs").modules >= {"crates", "documents"}
     assert find("worker/tests/worker/main.rs") == affected.Affected({"cohort-worker"})
 
 
 def test_python_needs_its_tools_and_no_crate(find):
     found = find("python/cohort/warm/__init__.py")
-    assert found == affected.Affected(set(), {"warm"}, {"lints", "moto", "pytest"})
+    assert found == affected.Affected(
+        set(), {"warm"}, {"lints", "mlflow", "moto", "pytest", "rights"}
+    )
 
 
 def test_nothing_changed(find):
