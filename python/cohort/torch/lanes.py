@@ -89,6 +89,11 @@ def _has_shuffle_buffer(source: Any) -> bool:
     return any(map(_has_shuffle_buffer, [*inner, *attributes.get("ex_iterables", [])]))
 
 
+def _reads_hugging_face_dataset(source: Any) -> bool:
+    """Returns whether `source` is Hugging Face's `IterableDataset`, or a loader of one."""
+    return any(hasattr(it, "_ex_iterable") for it in (source, getattr(source, "dataset", None)))
+
+
 class LaneReader:
     def __init__(
         self,
@@ -176,8 +181,11 @@ class LaneReader:
 
         self._link.report("busy", what="finding the position in the stream")
         is_shared = not has_lanes(self._stream)
+        # Between epochs, the state is that of the finished epoch, and loading it takes a Hugging Face dataset back
+        # to that epoch. Such a dataset needs only `set_epoch` to start the next one.
+        needs_state = target.steps > 0 or not _reads_hugging_face_dataset(self._stream)
         initial_state = None
-        if target.state is not None:
+        if target.state is not None and needs_state:
             if is_shared:
                 self._source = open_source(self._stream, self._seed, 0, 1, epoch=0)
                 initial_state = self._save_state()

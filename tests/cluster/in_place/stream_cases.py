@@ -76,7 +76,7 @@ def assert_resumes(create_stream, warning=None, **options):
     folder = tempfile.mkdtemp(dir=FOLDER)
     output = "".join(
         assert_succeeds(partial(check, folder=folder, steps=steps), ranks)
-        for steps, ranks in [(3, 2), (8, 1), (11, 3), (None, 2)]
+        for steps, ranks in [(3, 2), (8, 1), (11, 3), (16, 1), (None, 2)]
     )
     expected = assert_succeeds(check).splitlines()[-1]
     assert output.splitlines()[-1] == expected, f"{output}expected:\n{expected}"
