@@ -14,6 +14,7 @@ import torch
 import transformers
 
 VOCABULARY = ["[PAD]", "[UNK]", "[CLS]", "[SEP]", "[MASK]", *"abcdefghijklmnopqrstuvwxyz"]
+DEPLOY_ATTEMPTS = 10
 MODEL_SIZES = {
     "vocab_size": 31,
     "hidden_size": 32,
@@ -47,7 +48,15 @@ def save_model(name, model, files):
 
 
 def deploy(model):
-    url = json.loads(cluster("--json", "deploy", model))["url"]
+    # Installing PyTorch can take longer than `cluster deploy` waits. Repeating the command waits for the same replica.
+    command = [sys.argv[1], "--dir", sys.argv[2], "--json", "deploy", model]
+    for _ in range(DEPLOY_ATTEMPTS):
+        result = subprocess.run(command, capture_output=True, text=True, check=False)
+        if "is still starting after" not in result.stdout + result.stderr:
+            break
+    assert result.returncode == 0, result
+
+    url = json.loads(result.stdout)["url"]
     return url, openai.OpenAI(base_url=url.replace("/invocations", "/v1"), api_key="none")
 
 
