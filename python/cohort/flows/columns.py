@@ -16,6 +16,7 @@ from .settings import Settings
 from .statistics import (
     ColumnStatistics,
     category_index_sql,
+    category_text_sql,
     empty_column_error,
     most_frequent,
     quantiles,
@@ -304,7 +305,9 @@ def encode(table: FlowTable, settings: Settings) -> None:
             watch(table, name, values)
 
         if method == "one-hot":
-            text = f"CAST({column.sql} AS VARCHAR)"
+            # The text is repeated for each category and planned for each request, so keep it short if possible.
+            is_number = column.type == "number"
+            text = category_text_sql(column.sql) if is_number else f"CAST({column.sql} AS VARCHAR)"
             new_columns[name] = [
                 (f"{name}_{value}", f"{text} IS NOT DISTINCT FROM {literal(value)}", "integer")
                 for value in values

@@ -6,6 +6,7 @@ from ..files import InputError, format_count, format_value
 from ..reading import Column, Frame
 from ..reading.database import NUMERIC_TYPES, SQL_TYPES, unique
 from .settings import Settings, unknown_name_error
+from .statistics import category_text_sql
 from .table import FlowTable
 
 # Tables up to this size are inlined as constants, since a join would store and sort all rows.
@@ -75,7 +76,8 @@ def serve(
             SQL_TYPES[left.type] if left.type == right.type else "DOUBLE" for left, right in pairs
         )
         parts = (
-            f"{sql}::{sql_type}::VARCHAR" for sql, sql_type in zip(sides, sql_types, strict=True)
+            category_text_sql(f"{sql}::{sql_type}")
+            for sql, sql_type in zip(sides, sql_types, strict=True)
         )
         return f"to_json(['{len(table.lookups)}', {', '.join(parts)}])::VARCHAR"
 

@@ -15,7 +15,13 @@ from ..reading.database import NUMERIC_TYPES, unique
 from .columns import check_text_conversions, compile_expression
 from .conversion import constant_sql
 from .settings import Settings
-from .statistics import category_index_sql, hash_thresholds, most_frequent, quantile_brackets
+from .statistics import (
+    category_index_sql,
+    category_text_sql,
+    hash_thresholds,
+    most_frequent,
+    quantile_brackets,
+)
 from .table import SPLIT_NAMES, FlowTable, to_supported_type
 
 MAX_CLASSES = 1000
@@ -223,7 +229,7 @@ def drop_rows_of_mixed_groups(table: FlowTable, group_sql: str, part: int, fract
 
     The groups with the fewest earlier rows go to `part`, until it has `fraction` of the rows that remain.
     """
-    key = f"hash({group_sql}::VARCHAR)"
+    key = f"hash({category_text_sql(group_sql)})"
     partial_counts = table.db.gather(
         f"SELECT {key} AS group_key, count_if(part = {part}) AS late, count_if(part < {part}) AS early "
         f"FROM {table.sql} WHERE part <= {part} GROUP BY 1",
@@ -282,7 +288,7 @@ def split(table: FlowTable, settings: Settings) -> None:
         elif method == "group":
             group_column = table.column(settings["column"]).sql
             rows = f"(SELECT v AS {group_column} FROM {table.db.value_counts(rows, group_column)})"
-            row_hash = row_hash_sql(table, "split", f"hash({group_column}::VARCHAR)")
+            row_hash = row_hash_sql(table, "split", f"hash({category_text_sql(group_column)})")
 
         def target_counts(sizes: dict[int, int]) -> dict[int, list[int]]:
             return {

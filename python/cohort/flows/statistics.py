@@ -71,7 +71,8 @@ class ColumnStatistics:
         for name, (minimum, _) in extremes.items():
             if minimum is None:
                 raise empty_column_error(name)
-        return {name: (minimum, maximum) for name, (minimum, maximum) in extremes.items()}
+        # -0.0 equals 0.0, so the order of the scan decides which one is found. Adding 0.0 drops the sign.
+        return {name: (low + 0.0, high + 0.0) for name, (low, high) in extremes.items()}
 
     @cached_property
     def means(self) -> dict[str, float]:
@@ -141,18 +142,25 @@ def quantiles(table: FlowTable, name: str, fractions: Sequence[float]) -> list[f
     return [low + (high - low) * weight for (low, high), weight in zip(pairs, weights, strict=True)]
 
 
+def category_text_sql(sql: str) -> str:
+    """Returns SQL for a value's text. Equal values get the same text, so the number -0.0 is `0.0`."""
+    text = f"CAST({sql} AS VARCHAR)"
+    return f"CASE WHEN typeof({sql}) = 'DOUBLE' AND {text} = '-0.0' THEN '0.0' ELSE {text} END"
+
+
 def most_frequent(db: Database, rows: str, sql: str, limit: int) -> list[tuple[str, int]]:
     """Returns the most frequent values as strings with their counts, sorted by value."""
     counts = db.value_counts(f"(FROM {rows} WHERE {sql} IS NOT NULL)", sql)
     selection = f"ORDER BY n DESC, v LIMIT {limit}"
     candidates = db.gather(f"FROM {counts} {selection}")
-    return db.all(f"SELECT v::VARCHAR, n FROM (FROM {candidates} {selection}) ORDER BY v")
+    text = category_text_sql("v")
+    return db.all(f"SELECT {text}, n FROM (FROM {candidates} {selection}) ORDER BY v")
 
 
 def category_index_sql(sql: str, values: Sequence[str]) -> str:
     """Returns SQL for a value's index in `values`, or NULL if it is not there."""
     enum_type = f"ENUM({', '.join(map(literal, values))})"
-    return f"enum_code(TRY_CAST(CAST({sql} AS VARCHAR) AS {enum_type}))::INTEGER"
+    return f"enum_code(TRY_CAST({category_text_sql(sql)} AS {enum_type}))::INTEGER"
 
 
 def hash_thresholds(

@@ -125,8 +125,8 @@ def profile(
     `like` is the expected type name. With "String", even numbers are treated as categories.
     """
     # This is the only pass over the rows. It stores each distinct value as a number `x` or as text `t`, with its
-    # count `n`.
-    values = f"SELECT v, n, as_number(as_text(v)) AS x FROM {db.value_counts(source, column)}"
+    # count `n`. Adding 0 turns -0.0 into 0.0: they are equal, so either could come out as the minimum.
+    values = f"SELECT v, n, as_number(as_text(v)) + 0 AS x FROM {db.value_counts(source, column)}"
     text = f"CASE WHEN x IS NULL OR {like == 'String'} THEN as_class(v) END"
     counts = db.cache("counts", f"SELECT x, n, {text} AS t FROM ({values})")
 

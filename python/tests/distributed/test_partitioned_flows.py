@@ -124,6 +124,26 @@ def test_a_random_flow_writes_the_same_files(tmp_path, compare, monkeypatch, see
     assert isinstance(result, dict) or "`note`" in result, steps
 
 
+@pytest.mark.parametrize(
+    "step",
+    [
+        {"type": "scale", "columns": ["y"], "method": "min-max"},
+        {"type": "fill", "columns": ["y"], "method": "most frequent"},
+        {"type": "encode", "columns": ["y"], "method": "one-hot"},
+        {"type": "encode", "columns": ["y"], "method": "ordinal"},
+    ],
+    ids=lambda step: step["method"],
+)
+def test_a_fit_ignores_the_sign_of_zero(tmp_path, step):
+    results = []
+    for name, zeros in (("first", "-0.0,1\n0.0,2\n"), ("last", "0.0,2\n-0.0,1\n")):
+        source = tmp_path / f"{name}.csv"
+        source.write_text(f"y,id\n{zeros}1.5,3\n,4\n")
+        files = run(tmp_path, name, {"source": {}, "steps": [step]}, {"source": source})
+        results.append((files["flow.json"], sorted(files["data.csv"].splitlines())))
+    assert results[0] == results[1]
+
+
 @pytest.mark.parametrize("file_format", ["parquet", "folder", "json", "gzip"])
 def test_each_format_is_read_as_on_one_host(tmp_path, compare, monkeypatch, file_format):
     monkeypatch.setattr("cohort.distributed.database.MIN_REBALANCED_ROWS", 10)
