@@ -6,7 +6,7 @@
 //! operations.
 
 mod assignment;
-mod level;
+pub(crate) mod level;
 mod rank;
 mod secrets;
 

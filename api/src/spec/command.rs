@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::ids::{Generation, Name, Rank, Secret};
 use crate::job::{CheckpointPolicy, RankCount, RecoveryPolicy};
-use crate::protocol::session::{CURRENT_LEVEL, OLDEST_LEVEL};
+use crate::protocol::session::level::{CURRENT_LEVEL, OLDEST_LEVEL};
 use crate::queue::QueueOptions;
 use crate::records::checkpoint::CheckpointInfo;
 use crate::resources::{InstanceType, TaskResources};
