@@ -49,6 +49,7 @@ pub fn check_cases() -> Vec<CheckCase> {
         super::output_loss::check_cases(),
         super::optimizer::check_cases(),
         super::linear::check_cases(),
+        super::swiglu_output::check_cases(),
         super::low_rank::check_cases(),
         super::sums::check_cases(),
         super::norm::check_cases(),

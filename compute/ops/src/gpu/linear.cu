@@ -93,8 +93,9 @@ KERNEL gelu_backward(real* __restrict__ to, float* __restrict__ parts, const rea
     if (parts && s.first < rows) store_pack(parts + (i64)s.index * columns + s.column, total);
 }
 
-KERNEL swiglu_backward(real* __restrict__ to, float* __restrict__ parts, const real* __restrict__ upstream, const real* __restrict__ sums,
-                       const float* __restrict__ bias, int rows, int columns, int height) {
+// Also writes the result of `swiglu` to `out` again, with the same bits, unless that is null.
+KERNEL swiglu_backward(real* __restrict__ to, float* __restrict__ parts, real* __restrict__ out, const real* __restrict__ upstream,
+                       const real* __restrict__ sums, const float* __restrict__ bias, int rows, int columns, int height) {
     struct Inputs {
         Reals upstream, gate, x;
     };
@@ -107,17 +108,19 @@ KERNEL swiglu_backward(real* __restrict__ to, float* __restrict__ parts, const r
     };
     // Four rows of floats would not fit the registers.
     in_batches<sizeof(real) == 2 ? 4 : 2>(s.first, s.end, load, [&](int row, const Inputs& in) {
-        float d_gate[PACK], dx[PACK];
+        float d_gate[PACK], dx[PACK], y[PACK];
         EACH_IN_PACK(i) {
             const float gate = in.gate[i] + gate_shift[i], sigma = sigmoid(gate), silu = gate * sigma;
             d_gate[i] = in.upstream[i] * (in.x[i] + shift[i]) * fmaf(silu, 1.0f - sigma, sigma);
             dx[i] = in.upstream[i] * silu;
+            y[i] = silu * (in.x[i] + shift[i]);
             gate_total[i] += d_gate[i];
             total[i] += dx[i];
         }
         real* gates = to + (i64)row * 2 * columns + s.column;
         store_pack(gates, d_gate);
         store_pack(gates + columns, dx);
+        if (out) store_pack(out + (i64)row * columns + s.column, y);
     });
     if (parts && s.first < rows) {
         parts += (i64)s.index * 2 * columns + s.column;

@@ -4,8 +4,10 @@ use burn::backend::flex::FlexTensor;
 use cuda::{Argument, Buffer, Epilogue, Gpu, Grid};
 
 use super::fp8::{self, Fp8Products};
+use super::memory::{find_recomputed, wrap_recomputable_tensor};
 use super::product::{MatmulOperand, matmul, matmul_onto, matmul_with};
 use super::sums::column_sums;
+use super::swiglu_output::{SwiGluOutput, SwiGluOutputSlot};
 use super::{
     CheckCase, GpuValues, Kernels, PackedSources, packed, to_compute_values, to_f32_buffer,
     to_gpu_values, wrap_tensor,
@@ -46,8 +48,15 @@ pub(crate) struct LinearState {
 /// the gradient of the forward product.
 #[derive(Clone, Debug)]
 enum Products {
-    Plain { x: MatmulOperand, gradient: Option<MatmulOperand> },
+    Plain { x: SavedInput, gradient: Option<MatmulOperand> },
     Fp8(Fp8Products),
+}
+
+/// The layer's input, which only the weight's gradient needs.
+#[derive(Clone, Debug)]
+enum SavedInput {
+    Kept(MatmulOperand),
+    Recomputed(SwiGluOutput),
 }
 
 /// The inputs of an activation, saved for the backward pass.
@@ -57,6 +66,7 @@ pub(super) struct ActivationInput {
     sums: GpuValues,
     bias: Option<Buffer>,
     activation: Activation,
+    output_slot: Option<SwiGluOutputSlot>,
 }
 
 impl GpuLinear {
@@ -88,6 +98,10 @@ impl GpuLinear {
         match products {
             Products::Plain { x, gradient } => {
                 let gradient = gradient.as_ref().expect("the pass has begun");
+                let x = &match x {
+                    SavedInput::Kept(x) => x.clone(),
+                    SavedInput::Recomputed(x) => MatmulOperand::new(x.values(), self.sizes[1]),
+                };
                 let [left, right] = if self.is_transposed { [gradient, x] } else { [x, gradient] };
                 matmul_onto(&left.clone().transposed(), right, sum)
             }
@@ -103,7 +117,12 @@ impl ActivationInput {
         bias: Option<Buffer>,
         activation: Activation,
     ) -> Option<Self> {
-        (activation != Activation::None).then_some(Self { sums, bias, activation })
+        (activation != Activation::None).then_some(Self {
+            sums,
+            bias,
+            activation,
+            output_slot: None,
+        })
     }
 }
 
@@ -208,15 +227,19 @@ pub(super) fn activation_backward(
         launch_strips_of(strip_rows, kernels, name, [rows, columns], arguments);
     };
 
-    let Some(ActivationInput { sums, bias, activation }) = activation_input else {
+    let Some(ActivationInput { sums, bias, activation, output_slot }) = activation_input else {
         if has_bias {
             launch("strip_sums", &[&bias_partials, &upstream]);
         }
         return (upstream, bias_partials);
     };
     let gradient = sums.uninit_like(sums.len());
-    let name = if activation == Activation::Gelu { "gelu_backward" } else { "swiglu_backward" };
-    launch(name, &[&gradient, &bias_partials, &upstream, &sums, &bias]);
+    if activation == Activation::Gelu {
+        launch("gelu_backward", &[&gradient, &bias_partials, &upstream, &sums, &bias]);
+    } else {
+        let out = output_slot.and_then(|slot| slot.allocate(&upstream));
+        launch("swiglu_backward", &[&gradient, &bias_partials, &out, &upstream, &sums, &bias]);
+    }
     (gradient, bias_partials)
 }
 
@@ -258,18 +281,24 @@ impl<const N: usize> FusedOp<N> for GpuLinear {
             } else {
                 matmul(&x, &operand, product_bias, outputs)
             };
+            let x = find_recomputed(&inputs[0]).map_or(SavedInput::Kept(x), SavedInput::Recomputed);
             (sums, Products::Plain { x, gradient: None })
         };
 
         let out = apply_activation(&sums, [rows, outputs], &activation_bias, activation);
+        // GELU's output is kept: writing it again would be a larger share of the step.
+        let recomputed = (save_for_backward && activation == Activation::SwiGlu)
+            .then(|| SwiGluOutput::new(sums.clone(), [rows, outputs], activation_bias.clone()));
+        let output_slot = recomputed.as_ref().map(SwiGluOutput::slot);
         let saved = LinearState {
             products,
             weight,
-            activation_input: ActivationInput::saved(sums, activation_bias, activation),
+            activation_input: ActivationInput::saved(sums, activation_bias, activation)
+                .map(|input| ActivationInput { output_slot, ..input }),
             bias_partials: None,
             weight_gradient_sum: None,
         };
-        (wrap_tensor(&[rows, out.len() / rows], out), saved)
+        (wrap_recomputable_tensor(&[rows, out.len() / rows], out, recomputed), saved)
     }
 
     fn backward(

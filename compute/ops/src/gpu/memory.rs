@@ -17,12 +17,13 @@ use burn_std::{AccessError, AccessPolicy, AllocationController, AllocationProper
 use cuda::{Buffer, Gpu};
 
 use super::GpuValues;
+use super::swiglu_output::SwiGluOutput;
 use crate::fused::{as_slice, contiguous};
 
 /// Maps the address of a tensor's bytes to its GPU buffer. Entries never go stale, because of the
 /// weak reference. It prevents the address from being reused. It also makes burn move the bytes to
 /// a new address before mutating them on the host, so a modified tensor no longer finds the entry.
-type BufferRegistry = HashMap<usize, (Weak<Bytes>, GpuValues)>;
+type BufferRegistry = HashMap<usize, (Weak<Bytes>, GpuValues, Option<SwiGluOutput>)>;
 
 static REGISTRY: LazyLock<Mutex<BufferRegistry>> = LazyLock::new(Mutex::default);
 static FALLBACK_COUNT: AtomicU64 = AtomicU64::new(0);
@@ -34,13 +35,21 @@ pub fn fallback_count() -> u64 {
 
 /// Wraps a GPU buffer in a tensor.
 pub(crate) fn wrap_tensor(shape: &[usize], buffer: impl Into<GpuValues>) -> FlexTensor {
-    let buffer: GpuValues = buffer.into();
+    wrap_recomputable_tensor(shape, buffer.into(), None)
+}
+
+/// Like [`wrap_tensor`], with what an operation may save in place of the values.
+pub(super) fn wrap_recomputable_tensor(
+    shape: &[usize],
+    buffer: GpuValues,
+    recomputed: Option<SwiGluOutput>,
+) -> FlexTensor {
     assert_eq!(buffer.len(), shape.iter().product::<usize>(), "the elements of {shape:?}");
 
     let bytes = Arc::new_cyclic(|bytes: &Weak<Bytes>| {
         let key = bytes.as_ptr().addr();
         let len = buffer.len() * size_of::<f32>();
-        lock_registry().insert(key, (bytes.clone(), buffer.clone()));
+        lock_registry().insert(key, (bytes.clone(), buffer.clone(), recomputed));
         // SAFETY: the controller provides `len` initialised bytes.
         unsafe {
             Bytes::from_controller(
@@ -58,6 +67,14 @@ pub(crate) fn find_values(tensor: &FlexTensor) -> Option<GpuValues> {
         .filter(|bytes| matches!(bytes.property(), AllocationProperty::Device))?;
     let (start, end) = tensor.layout().contiguous_offsets()?;
     Some(lock_registry().get(&Arc::as_ptr(&bytes).addr())?.1.view(start..end))
+}
+
+/// Returns what an operation may save in place of a contiguous tensor's values, if anything.
+pub(super) fn find_recomputed(tensor: &FlexTensor) -> Option<SwiGluOutput> {
+    let key = Arc::as_ptr(&tensor.data_arc()).addr();
+    let registry = lock_registry();
+    let (_, values, recomputed) = registry.get(&key)?;
+    recomputed.clone().filter(|_| tensor.layout().num_elements() == values.len())
 }
 
 /// Returns a tensor's elements on the GPU, uploading them if needed. To modify them in place, drop

@@ -26,6 +26,7 @@ mod product;
 pub(crate) mod rotary;
 mod sources;
 pub(crate) mod sums;
+mod swiglu_output;
 mod values;
 
 pub use cases::{CheckCase, CheckResult, check_cases};
