@@ -12,6 +12,7 @@ use api::{ExitClass, Generation, JobSpec, Name, WorkloadSpec};
 use client::{ClientError, ClusterClient};
 use coordinator_core::stored_run;
 use serde_json::json;
+use store::DataChanges;
 use store::model_files::weights_name;
 
 use super::adopt::{LaunchedRun, adopt_run};
@@ -194,13 +195,13 @@ impl Launcher<'_> {
         spec: WorkloadSpec,
     ) -> Result<Option<LaunchedRun>> {
         let spec = self.keep_recorded_choices(spec, &run.spec).await?;
-        self.check_unchanged(&run.spec, &run.datasets, &spec).await?;
+        let comparison = self.check_unchanged(&run.spec, &run.datasets, &spec).await?;
         if run.state == Phase::Succeeded {
             self.print_earlier_result(&spec, &run.id, run.model.as_ref()).await?;
             return Ok(None);
         }
         let request = AdoptRequest {
-            allow_changed_data: skips_leader_check(&spec),
+            allow_changed_data: skips_leader_check(&spec, &comparison),
             ..AdoptRequest::new(store::nonce(), run, spec)
         };
         adopt_run(self.client, run, request).await.map(Some)
@@ -212,7 +213,8 @@ impl Launcher<'_> {
         spec: WorkloadSpec,
     ) -> Result<Option<LaunchedRun>> {
         let spec = self.keep_recorded_choices(spec, &record.spec).await?;
-        self.check_unchanged(&record.spec, &record.status.tracking.datasets, &spec).await?;
+        let comparison =
+            self.check_unchanged(&record.spec, &record.status.tracking.datasets, &spec).await?;
         let id = format!("@{}", record.id);
         let phase = record.status.phase;
 
@@ -240,7 +242,7 @@ impl Launcher<'_> {
             }
             Phase::Stopped | Phase::Failed => {
                 let changed_spec = (!is_same_job(&record.spec, &spec)).then(|| spec.clone());
-                let allow_changed_data = skips_leader_check(&spec);
+                let allow_changed_data = skips_leader_check(&spec, &comparison);
                 self.client.resume_with_data_choice(&id, changed_spec, allow_changed_data).await?;
                 record = self.client.workload(spec.kind(), &id).await?;
                 generation
@@ -297,20 +299,20 @@ impl Launcher<'_> {
         Ok(spec)
     }
 
+    /// Fails if the settings or the data have changed. The result lists the unreadable channels.
     async fn check_unchanged(
         &self,
         old_spec: &WorkloadSpec,
         datasets: &[Dataset],
         new_spec: &WorkloadSpec,
-    ) -> Result<()> {
+    ) -> Result<DataChanges> {
         let mut changes = stored_run::changed_settings(old_spec, new_spec);
         let has_same_settings = changes.is_empty();
-        changes.extend(
-            data::describe_changes(old_spec, datasets, new_spec, &self.access.store_config()?)
-                .await,
-        );
+        let store_config = self.access.store_config()?;
+        let comparison = data::find_changes(old_spec, datasets, new_spec, &store_config).await;
+        changes.extend_from_slice(&comparison.changed);
         if changes.is_empty() {
-            return Ok(());
+            return Ok(comparison);
         }
 
         let message = format!(
@@ -396,8 +398,25 @@ fn is_same_job(old_spec: &WorkloadSpec, new_spec: &WorkloadSpec) -> bool {
     *old_spec == JobSpec { experiment: None, origin: old_spec.origin.clone(), ..new_spec.clone() }
 }
 
-/// Returns whether the leader would repeat the comparison of data that [`Launcher::check_unchanged`]
-/// has made. It compares only the data of commands.
-fn skips_leader_check(spec: &WorkloadSpec) -> bool {
-    matches!(spec, WorkloadSpec::Command(command) if !command.channels.is_empty())
+/// Returns whether the leader would only repeat `comparison`. It compares the data of commands, and
+/// refuses those that it cannot read either. A job's ranks compare their data with the checkpoint.
+fn skips_leader_check(spec: &WorkloadSpec, comparison: &DataChanges) -> bool {
+    comparison.unchecked.is_empty()
+        && matches!(spec, WorkloadSpec::Command(command) if !command.channels.is_empty())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_leader_compares_the_data_that_this_machine_cannot_read() {
+        let channels = json!({ "train": "s3://bucket/rows" });
+        let command = json!({ "name": "a", "argv": ["x"], "ranks": 1, "channels": channels });
+        let spec: WorkloadSpec = api::json::convert(&command).expect("a command");
+        assert!(skips_leader_check(&spec, &DataChanges::default()));
+
+        let unreadable = DataChanges { unchecked: vec!["denied".into()], changed: Vec::new() };
+        assert!(!skips_leader_check(&spec, &unreadable));
+    }
 }

@@ -77,7 +77,8 @@ pub async fn resume_from_store(
     // A job's ranks reject changed training data themselves, and the leader checks a command's.
     if matches!(spec, WorkloadSpec::Job(_)) {
         let store_config = access.store_config()?;
-        for change in data::describe_changes(&run.spec, &run.datasets, &spec, &store_config).await {
+        let changes = data::find_changes(&run.spec, &run.datasets, &spec, &store_config).await;
+        for change in changes.changed {
             eprintln!("warning: {}", output::sanitize(&change));
         }
     }
