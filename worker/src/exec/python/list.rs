@@ -369,14 +369,13 @@ pub(super) fn read_text(file: &Path) -> io::Result<String> {
 
 /// Decodes by byte order mark, or else as UTF-8.
 fn decode(bytes: &[u8]) -> io::Result<String> {
-    let (text, encoding, has_errors) = encoding_rs::UTF_8.decode(bytes);
+    let (text, _, has_errors) = encoding_rs::UTF_8.decode(bytes);
     // UTF-32, and UTF-16 without a byte order mark, can decode without errors, but with NULs.
     if has_errors || text.contains('\0') {
         let valid_text = text.split([char::REPLACEMENT_CHARACTER, '\0']).next().unwrap_or_default();
         let number = valid_text.split('\n').count();
-        let name = encoding.name();
         return Err(io::Error::other(format!(
-            "line {number} is not {name}: save the file as UTF-8"
+            "line {number} is neither UTF-8, nor UTF-16 with a byte order mark: save the file as UTF-8"
         )));
     }
     Ok(text.into_owned())
@@ -472,20 +471,21 @@ mod tests {
 
     #[test]
     fn other_encodings_are_refused_with_the_line_number() {
-        let cases: [(&[u8], &str); 6] = [
+        let cases: [(&[u8], usize); 6] = [
             // Latin-1.
-            (b"a # b\n./caf\xE9\n", "line 2 is not UTF-8"),
-            (b"a # \xE9\n", "line 1 is not UTF-8"),
+            (b"a # b\n./caf\xE9\n", 2),
+            (b"a # \xE9\n", 1),
             // UTF-16, truncated and without a byte order mark.
-            (b"\xFF\xFEa\0b", "line 1 is not UTF-16LE"),
-            (b"a\0b\0", "line 1 is not UTF-8"),
+            (b"\xFF\xFEa\0b", 1),
+            (b"a\0b\0", 1),
             // UTF-32.
-            (b"\xFF\xFE\0\0a\0\0\0", "line 1 is not UTF-16LE"),
-            (b"\0\0\xFE\xFF\0\0\0a", "line 1 is not UTF-8"),
+            (b"\xFF\xFE\0\0a\0\0\0", 1),
+            (b"\0\0\xFE\xFF\0\0\0a", 1),
         ];
-        for (bytes, expected) in cases {
+        let problem = "is neither UTF-8, nor UTF-16 with a byte order mark";
+        for (bytes, line) in cases {
             let error = decode(bytes).expect_err("refused").to_string();
-            assert_eq!(error, format!("{expected}: save the file as UTF-8"));
+            assert_eq!(error, format!("line {line} {problem}: save the file as UTF-8"));
         }
     }
 
