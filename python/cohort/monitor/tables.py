@@ -29,9 +29,10 @@ MACROS = """
 CREATE MACRO as_text(v) AS nullif(trim(CAST(v AS VARCHAR)), '');
 CREATE MACRO as_number(v) AS
     CASE WHEN abs(TRY_CAST(v AS DOUBLE)) < 1e100 THEN TRY_CAST(v AS DOUBLE) END;
--- Programs write the same class as 1 or 1.0, and as true or True.
+-- Programs write the same class as 1 or 1.0, as 0 or -0.0, and as true or True.
 CREATE MACRO as_class(v) AS CASE
     WHEN lower(as_text(v)) IN ('true', 'false') THEN lower(as_text(v))
+    WHEN regexp_full_match(as_text(v), '-0(\\.0*(e\\+0+)?)?') THEN '0'
     WHEN regexp_full_match(as_text(v), '-?[0-9]+\\.0*(e\\+0+)?') THEN split_part(as_text(v), '.', 1)
     ELSE as_text(v) END;
 """

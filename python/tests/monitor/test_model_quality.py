@@ -1,10 +1,12 @@
 """Tests model quality monitoring: metrics, ground truth labels, and response formats."""
 
+import duckdb
 import numpy as np
 import pytest
 from scipy import stats
 
 from cohort.monitor import analyzer
+from cohort.monitor.tables import MACROS
 
 COLUMNS = {"ground_truth_attribute": "y", "inference_attribute": "answer"}
 
@@ -18,6 +20,21 @@ def make_scored_rows(seed, rows, noise=1.0):
     labels = rng.random(rows) < 0.3
     scores = np.round(1 / (1 + np.exp(1.5 - 3 * labels + rng.normal(0, noise, rows))), 2)
     return {"y": labels.astype(int), "answer": scores}
+
+
+@pytest.mark.parametrize(
+    ("value", "expected"),
+    [
+        *((zero, "0") for zero in ("0", "0.0", "-0", " -0.0", "-0.000e+00", -0.0)),
+        ("-1.0", "-1"),
+        ("-0.5", "-0.5"),
+        ("-01", "-01"),
+    ],
+)
+def test_zero_is_one_class_with_any_sign(value: str | float, expected: str) -> None:
+    with duckdb.connect() as connection:
+        connection.execute(MACROS)
+        assert connection.execute("SELECT as_class(?)", [value]).fetchall() == [(expected,)]
 
 
 def test_binary_metrics(work):
