@@ -69,7 +69,7 @@ pub fn migrate_templates(kind: &str, json: &[u8]) -> serde_json::Result<Option<V
 
 /// Removes the retired keys from every job and command in a template. They can be at any depth: a
 /// step may create a schedule that starts a tuning job, for example.
-fn migrate_workloads(value: &mut Value) {
+pub(crate) fn migrate_workloads(value: &mut Value) {
     let has_field = |field: &str| value.get(field).is_some();
     if has_field("name") && (has_field("algorithm") || has_field("argv")) {
         remove_retired_keys(value);

@@ -29,6 +29,7 @@ use super::record::{CHECK_JOB_TASK, DESCRIBE_TASK, DescribeRequest, STEP_TAGS, S
 use crate::kinds::child::{ChildSpec, PREPARE_REQUEST, RequestSender, SageMakerRequest};
 use crate::kinds::task::TaskType;
 use crate::kinds::{self, ChildAction, Kind, RecordOf};
+use crate::migrate::migrate_workloads;
 use crate::names;
 use crate::transaction::RecordKey;
 
@@ -597,9 +598,14 @@ pub(super) fn truncate_reason(text: &str) -> String {
 
 /// Parses a child, with a more specific error than deserializing [`ChildSpec`] directly would give.
 fn parse_child(value: &Value) -> Result<ChildSpec, String> {
+    // A stored pipeline can get a retired key from a parameter, a list item or a file. Only here is
+    // it known that such a value is part of a job.
+    let mut value = value.clone();
+    migrate_workloads(&mut value);
+
     let child = match value.get("spec") {
-        Some(_) => api::json::convert(value).map(ChildSpec::Record),
-        None => api::json::convert(value).map(ChildSpec::Workload),
+        Some(_) => api::json::convert(&value).map(ChildSpec::Record),
+        None => api::json::convert(&value).map(ChildSpec::Workload),
     };
     child.map_err(|error| format!("a value is invalid for its field: {error}"))
 }
@@ -617,4 +623,30 @@ fn expand_channel_lists(child: &mut Value) {
         uri => vec![(name, uri)],
     });
     *channels = expanded.collect();
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::kinds::pipeline::expression::{RunContext, get_expr};
+
+    #[test]
+    fn retired_keys_from_parameters_and_items_are_removed() {
+        let recoveries = json!([{ "join_behind_above": null, "max_failures": 7 }]);
+        let parameters = [("recoveries".to_owned(), recoveries)].into();
+        let context = RunContext { parameters, ..RunContext::default() };
+        let item = json!({ "reduction": "deterministic", "copies": false });
+        let scope = StepScope { item: Some(&item), ..context.scope() };
+        let job = |parallel: Value, recovery: Value| {
+            json!({
+                "name": "a", "algorithm": "linear",
+                "parallel": parallel, "recovery": recovery,
+            })
+        };
+
+        let template = job(get_expr("Item"), get_expr("Parameters.recoveries[0]"));
+        let child = parse_child(&scope.resolve(&template).expect("resolved"));
+        let expected = job(json!({ "copies": false }), json!({ "max_failures": 7 }));
+        assert_eq!(child.expect("a job"), parse_child(&expected).expect("a job"));
+    }
 }
