@@ -65,6 +65,8 @@ STANDIN_INLINE void commit_group(int) { standin_module.commit_copies(); }
 template <unsigned pending> STANDIN_INLINE void wait_group(int) { standin_module.await_copies(pending); }
 STANDIN_INLINE void wait_all(int line) { commit_group(line), wait_group<0>(line); }
 
+STANDIN_INLINE void prefetch(int, unsigned long long) {}
+
 STANDIN_INLINE void bf16_of(int, unsigned short& to, float x) {
     unsigned bits = __float_as_uint(x);
     to = x != x ? 0x7fff : (bits + 0x7fff + (bits >> 16 & 1)) >> 16;

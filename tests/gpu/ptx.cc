@@ -30,6 +30,7 @@ static std::vector<Instruction> instructions() {
         {"cvt.f32.f16", "f,h", 0, "f32_of_f16"},
         {"ex2.approx.ftz.f32", "f,f", 0, "ex2"},
         {"rcp.approx.ftz.f32", "f,f", 0, "rcp"},
+        {"prefetch.global.L2", "[l]", 0, "prefetch"},
     };
     for (auto [count, registers] : {std::pair{"x1", "{r},[s]"}, {"x2", "{r,r},[s]"}, {"x4", "{r,r,r,r},[s]"}})
         for (auto [mark, transposes] : {std::pair{"", "false"}, {".trans", "true"}})

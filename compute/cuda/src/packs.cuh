@@ -46,6 +46,9 @@ template <int N, class T> INLINE void store_pack(T* to, const float (&values)[N]
     for (int i = 0; i < (int)(sizeof pack / 16); i++) __stwb((uint4*)to + i, ((const uint4*)&pack)[i]);
 }
 
+// Starts to bring an address of global memory into the L2 cache.
+INLINE void prefetch(const void* address) { asm volatile("prefetch.global.L2 [%0];" : : "l"(address)); }
+
 #define LOAD_PACK(from) load_pack<PACK>(from)
 // Zeros if `base` is null.
 #define LOAD_OPTIONAL_PACK(base, offset) ((base) ? load_pack<PACK>((base) + (offset)) : decltype(load_pack<PACK>(base)){})

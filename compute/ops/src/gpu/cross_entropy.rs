@@ -9,7 +9,7 @@ use burn::tensor::{Int, Tensor, TensorData};
 use cuda::{Argument, Buffer, Gpu, Grid, WithTraffic};
 
 use super::{
-    CheckCase, GpuValues, PackedSources, packed, to_f32_buffer, to_gpu_values, wrap_tensor,
+    CheckCase, GpuValues, Kernels, PackedSources, packed, to_f32_buffer, to_gpu_values, wrap_tensor,
 };
 use crate::flat::FlatBuffer;
 use crate::fused::{FusedOp, apply_op, op_input};
@@ -20,8 +20,10 @@ pub(super) const SOURCE: PackedSources = packed!("cross_entropy.cu");
 
 /// Number of floats in the kernels' `Row` struct.
 const STATS_PER_ROW: usize = 4;
-/// A thread block for a row has about one thread for this many packs of logits.
-const PACKS_PER_THREAD: usize = 12;
+/// The fewest packs of a long row for each thread: as many as it keeps in its registers.
+const PACKS_PER_THREAD: usize = 20;
+/// The most threads of a block. A multiprocessor has the registers for this many.
+const MAX_THREADS: usize = 512;
 
 /// Computes [`crate::cross_entropy`] for logits whose GPU storage is `values`.
 pub(crate) fn cross_entropy(
@@ -88,10 +90,16 @@ impl RowLosses {
             return self.differentiate(logits, &self.score(logits), None);
         }
 
-        let row_stats = logits.gpu().alloc_uninit::<f32>(self.targets.len() * STATS_PER_ROW);
+        let (gpu, rows) = (logits.gpu(), self.targets.len());
+        let row_stats = gpu.alloc_uninit::<f32>(rows * STATS_PER_ROW);
         let in_place = WithTraffic(logits, 2 * logits.traffic());
-        let arguments: [&dyn Argument; 4] = [&row_stats, &in_place, &self.targets, &self.classes];
-        self.launch_rows(logits, "logit_rows_and_gradients", &arguments);
+        let (kernels, threads) = self.row_kernels(logits);
+        let resident_blocks = gpu.properties().multiprocessors as usize * (MAX_THREADS / threads);
+        kernels.launch(
+            "logit_rows_and_gradients",
+            Grid::new(rows.min(resident_blocks), threads),
+            &[&row_stats, &in_place, &self.targets, &self.classes, &rows],
+        );
         self.add_up(&row_stats);
     }
 
@@ -114,10 +122,16 @@ impl RowLosses {
 
     /// Launches a thread block for each row.
     fn launch_rows(&self, logits: &GpuValues, name: &str, arguments: &[&dyn Argument]) {
-        let rows = self.targets.len();
-        let kernels = logits.kernels(&SOURCE, &[logits.len() / rows]);
-        let threads = kernels.threads(self.classes.div_ceil(PACKS_PER_THREAD), 1024);
-        kernels.launch(name, Grid::new(rows, threads), arguments);
+        let (kernels, threads) = self.row_kernels(logits);
+        kernels.launch(name, Grid::new(self.targets.len(), threads), arguments);
+    }
+
+    /// Returns the kernels for these logits, and the threads for a row. Their number is a power of
+    /// two, so that whole blocks fill a multiprocessor.
+    fn row_kernels(&self, logits: &GpuValues) -> (Kernels, usize) {
+        let kernels = logits.kernels(&SOURCE, &[logits.len() / self.targets.len()]);
+        let threads = (self.classes / kernels.pack_len / PACKS_PER_THREAD).clamp(32, MAX_THREADS);
+        (kernels, 1 << threads.ilog2())
     }
 }
 

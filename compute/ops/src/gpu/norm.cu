@@ -1,10 +1,6 @@
 // A block has `height` rows, and a thread keeps one pack of columns of a row in its registers. If a row is wider than a block,
 // several blocks share it along y, and each reads the others' columns for the row's sums.
 
-// Without the number of blocks, the compiler spills registers to fit more of them.
-#undef KERNEL
-#define KERNEL extern "C" __global__ void __launch_bounds__(512, 1)
-
 typedef Pack<float, PACK> Floats;
 
 struct Share {
@@ -29,32 +25,63 @@ template <class Visit> INLINE void each_foreign_pack(int width, Visit visit) {
     }
 }
 
+// As `FORWARD_ROWS` in norm.rs.
+#define ROWS 3
+#define EACH_ROW(r) _Pragma("unroll") for (int r = 0; r < ROWS; r++)
+
+// Replaces each row's value by its sum over the block, with one barrier for all rows. Each call needs its own `of_warps`.
+INLINE void sum_over_block(float (&sums)[ROWS], Pack<float, ROWS>* of_warps) {
+    EACH_ROW(r) sums[r] = over_warp(sums[r], Sum());
+    if (threadIdx.x % 32 == 0) of_warps[threadIdx.x / 32].set(sums);
+    __syncthreads();
+    EACH_ROW(r) sums[r] = 0.0f;
+#pragma unroll 2
+    for (int warp = 0; warp < blockDim.x / 32; warp++) EACH_ROW(r) sums[r] += of_warps[warp][r];
+}
+
+// One block loads while another sums.
+#undef KERNEL
+#define KERNEL extern "C" __global__ void __launch_bounds__(512, 2)
+
 // `statistics` gets what is subtracted from each row and then multiplied. It and `bias` may be null.
 KERNEL normalise(real* __restrict__ out, float* __restrict__ statistics, const float* __restrict__ x, const float* __restrict__ weight,
-                 const float* __restrict__ bias, int centred, float epsilon, int rows, int width, int height) {
-    const Share own = own_share(rows, width, height);
-    const Floats factor = LOAD_PACK(weight + own.column), shift = LOAD_OPTIONAL_PACK(bias, own.column);
+                 const float* __restrict__ bias, int centred, float epsilon, int rows, int width) {
+    __shared__ Pack<float, ROWS> of_warps[2][16];
+    const Share own = own_share(rows, width, ROWS);
+    // The last block repeats its last row.
+    auto load = [&](int r, int column) { return LOAD_PACK(x + (i64)min(own.first_row + r, rows - 1) * width + column); };
+    Floats values[ROWS];
+    EACH_ROW(r) values[r] = load(r, own.column);
+
     const float inverse_width = 1.0f / width;
-
-    auto load = [&](int row) { return LOAD_PACK(x + (i64)row * width + own.column); };
-    in_batches<4>(own.first_row, own.end_row, load, [&](int row, const Floats& values) {
-        auto row_mean = [&](bool squares, float centre) {
-            float sum = 0.0f;
-            auto add_pack = [&](const Floats& pack) {
-                EACH_IN_PACK(i) sum = squares ? fmaf(pack[i] - centre, pack[i] - centre, sum) : sum + pack[i];
-            };
-            if (own.is_inside) add_pack(values);
-            each_foreign_pack(width, [&](int column) { add_pack(LOAD_PACK(x + (i64)row * width + column)); });
-            return over_block(sum, Sum()) * inverse_width;
+    float mean[ROWS] = {}, variance[ROWS] = {};
+    auto row_means = [&](float (&sums)[ROWS], bool squares) {
+        auto add_pack = [&](int r, const Floats& pack) {
+            EACH_IN_PACK(i) sums[r] = squares ? fmaf(pack[i] - mean[r], pack[i] - mean[r], sums[r]) : sums[r] + pack[i];
         };
-        const float mean = centred ? row_mean(false, 0.0f) : 0.0f, scale = rsqrtf(row_mean(true, mean) + epsilon);
+        if (own.is_inside) EACH_ROW(r) add_pack(r, values[r]);
+        EACH_ROW(r) each_foreign_pack(width, [&](int column) { add_pack(r, load(r, column)); });
+        sum_over_block(sums, of_warps[squares]);
+        EACH_ROW(r) sums[r] *= inverse_width;
+    };
+    if (centred) row_means(mean, false);
+    row_means(variance, true);
 
+    const Floats factor = LOAD_PACK(weight + own.column), shift = LOAD_OPTIONAL_PACK(bias, own.column);
+    EACH_ROW(r) {
+        const int row = own.first_row + r;
+        if (row >= own.end_row || !own.is_inside) continue;
+        const float scale = rsqrtf(variance[r] + epsilon);
         float y[PACK];
-        EACH_IN_PACK(i) y[i] = fmaf((values[i] - mean) * scale, factor[i], shift[i]);
-        if (own.is_inside) store_pack(out + (i64)row * width + own.column, y);
-        if (statistics && threadIdx.x == 0 && blockIdx.y == 0) ((float2*)statistics)[row] = make_float2(mean, scale);
-    });
+        EACH_IN_PACK(i) y[i] = fmaf((values[r][i] - mean[r]) * scale, factor[i], shift[i]);
+        store_pack(out + (i64)row * width + own.column, y);
+        if (statistics && own.column == 0) ((float2*)statistics)[row] = make_float2(mean[r], scale);
+    }
 }
+
+// Without the number of blocks, the compiler spills registers to fit more of them.
+#undef KERNEL
+#define KERNEL extern "C" __global__ void __launch_bounds__(512, 1)
 
 // The block's row of `parts` gets its share of the weight's gradient, and then that of the bias if there is one. `earlier` is
 // added to `dx`, and `rounded_dx` gets a copy of that for matrix products. Both may be null.

@@ -15,8 +15,8 @@ pub(super) const SOURCE: PackedSources = packed!("norm.cu");
 /// The most threads of a block. A multiprocessor has the registers for this many in the backward
 /// pass.
 const MAX_THREADS: usize = 512;
-/// Rows per thread block in the forward pass, which loads them all at once.
-const FORWARD_ROWS: usize = 4;
+/// Rows per thread block in the forward pass, which loads them all at once. Must match `norm.cu`.
+const FORWARD_ROWS: usize = 3;
 /// The fewest rows per thread block in the backward pass, where each block writes partial sums.
 const MIN_BACKWARD_ROWS: usize = 16;
 
@@ -63,10 +63,9 @@ impl<const N: usize> FusedOp<N> for GpuNorm {
         let out = GpuValues::uninit(gpu, x.len());
         let statistics = save_for_backward.then(|| gpu.alloc_uninit(2 * rows));
         let kernels = out.kernels(&SOURCE, &[width]);
-        let block_rows = FORWARD_ROWS;
         #[rustfmt::skip]
-        kernels.launch("normalise", grid(kernels, [rows, width], block_rows), &[
-            &out, &statistics, &x, &weight, &bias, &subtract_mean, &epsilon, &rows, &width, &block_rows,
+        kernels.launch("normalise", grid(kernels, [rows, width], FORWARD_ROWS), &[
+            &out, &statistics, &x, &weight, &bias, &subtract_mean, &epsilon, &rows, &width,
         ]);
         (
             wrap_tensor(&[rows, width], out),

@@ -159,6 +159,7 @@ pub(super) fn check_cases() -> Vec<CheckCase> {
         CheckCase::with_results(name, &[rows * inputs, inputs * classes], run).with_matmul()
     };
 
-    let sizes = [[5, 16, 24], [9, 8, 3011], [3, 5, 7]];
+    // The last two have rows that exceed a block's registers, and several rows for each block.
+    let sizes = [[5, 16, 24], [9, 8, 3011], [3, 5, 7], [3, 8, 15003], [2500, 8, 11]];
     sizes.into_iter().flat_map(|sizes| [(sizes, false), (sizes, true)]).map(case).collect()
 }
