@@ -54,6 +54,11 @@ impl<T> LaneFold<T> {
         self.fold_siblings();
     }
 
+    /// Returns the sum that includes the last pushed lane, if there is one.
+    pub fn last_sum_mut(&mut self) -> Option<&mut T> {
+        self.pending_subtrees.last_mut().map(|(_, sum)| sum)
+    }
+
     /// Returns the sums of the largest subtrees formed by the pushed lanes, in lane order, and
     /// empties the fold.
     pub fn finish(&mut self) -> Vec<(Subtree, T)> {

@@ -3,6 +3,7 @@
 use std::fmt;
 use std::marker::PhantomData;
 use std::ops::Range;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use cudarc::driver::sys as cu;
@@ -41,6 +42,7 @@ struct DeviceAllocation {
     gpu: Gpu,
     /// Zero for an empty allocation.
     address: u64,
+    bytes: usize,
     /// The end of a download that may still be reading the memory.
     download: Mutex<Option<Arc<Event>>>,
 }
@@ -55,6 +57,7 @@ impl DeviceAllocation {
 
 impl Drop for DeviceAllocation {
     fn drop(&mut self) {
+        self.gpu.0.buffer_bytes.fetch_sub(self.bytes, Ordering::Relaxed);
         if self.address != 0 && self.wait_for_download().is_ok() {
             // SAFETY: the memory is freed once, after all enqueued work. If the GPU has failed, the
             // next call reports it.
@@ -84,11 +87,14 @@ impl Gpu {
             }
             unwrap_or_raise(libraries.check("cuMemAllocAsync", code));
         }
+        let other_bytes = self.0.buffer_bytes.fetch_add(requested_bytes, Ordering::Relaxed);
+        self.0.peak_buffer_bytes.fetch_max(other_bytes + requested_bytes, Ordering::Relaxed);
 
         Buffer {
             allocation: Arc::new(DeviceAllocation {
                 gpu: self,
                 address,
+                bytes: requested_bytes,
                 download: Mutex::default(),
             }),
             start: 0,
@@ -225,5 +231,19 @@ impl<T: Element> Buffer<T> {
 impl<T: Element> fmt::Debug for Buffer<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} of {} on a GPU", self.len, T::NAME)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn the_peak_counts_only_buffers_that_exist_together() {
+        let gpu = crate::testing::mock_gpu();
+        let kept = gpu.alloc_uninit::<f32>(10).view(0..1);
+        for len in [100, 300, 200] {
+            drop(gpu.alloc_uninit::<u8>(len));
+        }
+        drop(kept);
+        assert_eq!(gpu.memory_use().peak_in_buffers, 340);
     }
 }

@@ -5,6 +5,7 @@ use std::collections::HashMap;
 use std::ffi::{CStr, c_int, c_void};
 use std::fmt;
 use std::ptr::null_mut;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use cudarc::driver::sys::{self as cu, CUdevice_attribute as Attribute};
@@ -52,6 +53,9 @@ pub(crate) struct GpuState {
     pub modules: Mutex<LoadedModules>,
     pub staging: Mutex<StagingPool>,
     pub precision: Mutex<Precision>,
+    /// The size of all buffers, now and at its highest.
+    pub buffer_bytes: AtomicUsize,
+    pub peak_buffer_bytes: AtomicUsize,
     /// See [`Gpu::lock_state`].
     module_states: Mutex<Vec<&'static (dyn Any + Send + Sync)>>,
 }
@@ -61,6 +65,9 @@ pub(crate) struct GpuState {
 pub struct MemoryUse {
     /// The most that has been in use.
     pub peak: usize,
+    /// The most that buffers have taken at once. The rest of `peak` is the gaps between them in the
+    /// pool, NVIDIA's libraries and other processes.
+    pub peak_in_buffers: usize,
     /// The GPU's capacity.
     pub total: usize,
 }
@@ -227,6 +234,8 @@ impl Gpu {
             modules: Mutex::default(),
             staging: Mutex::default(),
             precision: Mutex::default(),
+            buffer_bytes: AtomicUsize::default(),
+            peak_buffer_bytes: AtomicUsize::default(),
             module_states: Mutex::default(),
         }))))
     }
@@ -281,7 +290,8 @@ impl Gpu {
     /// Returns the memory in use. The pool never gives memory back, so that is also the peak.
     pub fn memory_use(self) -> MemoryUse {
         let (free, total) = self.memory_info();
-        MemoryUse { peak: total - free, total }
+        let peak_in_buffers = self.0.peak_buffer_bytes.load(Ordering::Relaxed);
+        MemoryUse { peak: total - free, peak_in_buffers, total }
     }
 
     /// Makes this GPU's context current on the calling thread, as other NVIDIA libraries require.

@@ -243,14 +243,14 @@ impl FlatBuffer {
     }
 
     /// Adds a bf16 copy for matmuls, if the buffer's GPU computes in bf16. The optimiser keeps the
-    /// copy up to date.
-    pub fn attach_bf16_copy(&mut self) {
+    /// copy up to date. The copy leaves out the elements before `start`, which no matmul should read.
+    pub fn attach_bf16_copy(&mut self, start: usize) {
         if let Some(GpuValues::F32(buffer)) =
             self.gpu_values().filter(|buffer| gpu::computes_in_bf16(buffer.gpu()))
         {
             *self = Self::from_gpu_values(GpuValues::F32WithBf16Copy(
                 buffer.clone(),
-                GpuValues::from(buffer.clone()).into_bf16(),
+                GpuValues::from(buffer.view(start..buffer.len())).into_bf16(),
             ));
         }
     }
@@ -344,6 +344,32 @@ impl FlatBuffer {
             sums.iter_mut().zip(values).for_each(|(sum, value)| *sum += *value);
         });
     }
+
+    /// Computes `a + (b + (c + …))` for each list of terms. A GPU computes all sums together, and
+    /// writes no intermediate result.
+    ///
+    /// # Panics
+    /// If the lists differ in length, or the terms of a list do.
+    pub fn sum_from_right(sums: Vec<Vec<Self>>) -> Vec<Self> {
+        let term_count = sums.first().map_or(0, Vec::len);
+        assert!(sums.iter().all(|terms| terms.len() == term_count), "equally many terms");
+
+        let gpu = sums.iter().flatten().find_map(Self::gpu);
+        let Some(gpu) = gpu.filter(|_| term_count > 1) else {
+            let add = |addend: Self, mut sum: Self| {
+                sum.accumulate(addend);
+                sum
+            };
+            let sum = |terms: Vec<Self>| terms.into_iter().rev().reduce(add).unwrap_or_default();
+            return sums.into_iter().map(sum).collect();
+        };
+
+        let to_buffers = |terms: Vec<Self>| -> Vec<Buffer> {
+            terms.into_iter().map(|term| term.into_gpu_buffer(gpu)).collect()
+        };
+        let sums: Vec<Vec<Buffer>> = sums.into_iter().map(to_buffers).collect();
+        gpu::sum_from_right(gpu, &sums, term_count).into_iter().map(Self::from).collect()
+    }
 }
 
 #[cfg(test)]
@@ -378,6 +404,25 @@ mod tests {
             let actual = FlatBuffer::concat([front, FlatBuffer::default(), back, buffer]);
             assert_eq!(*actual.read(), [4.0, 6.0, 3.0, 4.0, 1.0, 2.0, 3.0, 4.0]);
         }
+    }
+
+    #[test]
+    fn every_view_of_a_partial_bf16_copy_has_the_updated_values() {
+        let gpu = cuda::testing::mock_gpu();
+        gpu.set_precision(cuda::Precision::Bf16);
+        let mut weights = FlatBuffer::from(gpu.upload(&[1f32, 2.0, 3.0, 4.0, 5.0]));
+        weights.attach_bf16_copy(2);
+        let state = [&mut weights, &mut FlatBuffer::default(), &mut FlatBuffer::default()];
+        let formula = crate::UpdateFormula::Sgd { learning_rate: 0.5, momentum: 0.0 };
+        formula.apply(state, &[(vec![1f32; 5].into(), 1.0)], 1.0);
+
+        let expected = [0.5, 1.5, 2.5, 3.5, 4.5];
+        for range in [0..5, 0..2, 1..4, 2..5, 3..4] {
+            let rounded = weights.view(range.clone()).round_to_bf16(&Device::Cpu);
+            assert_eq!(*rounded.read(), expected[range]);
+        }
+        let copy = weights.gpu_values();
+        assert!(matches!(copy, Some(GpuValues::F32WithBf16Copy(_, copy)) if copy.len() == 3));
     }
 
     #[test]

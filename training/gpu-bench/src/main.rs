@@ -148,21 +148,25 @@ fn time_steps(gpu: Gpu, options: &StepOptions, as_json: bool) -> Outcome {
     times.sort_by(f64::total_cmp);
     let [fastest, median, slowest] =
         [0, times.len() / 2, times.len() - 1].map(|index| times[index]);
-    let memory_gib = gpu.memory_use().peak as f64 / f64::from(1 << 30);
+    let memory = gpu.memory_use();
+    let [memory_gib, buffers_gib] =
+        [memory.peak, memory.peak_in_buffers].map(|bytes| bytes as f64 / f64::from(1 << 30));
     let digest = training.digest();
     let profile = options.profile.then(|| Profile::record(gpu, || _ = training.step()));
 
     if as_json {
         let report = json!({
             "job": options.to_string(), "ms": median, "fastest_ms": fastest, "slowest_ms": slowest,
-            "memory_gib": memory_gib, "kernel_loading_s": kernel_seconds,
+            "memory_gib": memory_gib, "buffers_gib": buffers_gib,
+            "kernel_loading_s": kernel_seconds,
             "first_step_s": first_step_seconds, "losses": [first_loss, loss], "digest": digest,
             "profile": profile,
         });
         println!("{report}");
     } else {
         println!(
-            "{options}: {median:.2} ms a step ({fastest:.2} to {slowest:.2}), {memory_gib:.2} GiB; \
+            "{options}: {median:.2} ms a step ({fastest:.2} to {slowest:.2}), {memory_gib:.2} GiB, \
+             {buffers_gib:.2} in buffers; \
              kernels after {kernel_seconds:.1} s, step 1 after {first_step_seconds:.1} s; \
              loss {first_loss:.4} to {loss:.4}, digest {digest}"
         );

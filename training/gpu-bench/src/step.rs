@@ -155,13 +155,18 @@ impl Training {
 
     /// Runs a step, and returns its mean loss. Like the trainer, it waits for the GPU only once.
     pub fn step(&mut self) -> f64 {
-        let mut gradients = vec![FlatBuffer::default(); self.table.entries.len()];
+        let mut subtree_sums = vec![Vec::new(); self.table.entries.len()];
         let mut losses = Vec::new();
-        for microbatches in &self.lanes {
+        for (lane, microbatches) in self.lanes.iter().enumerate() {
+            // In the trainer's tree, a lane joins one subtree per trailing 1 of its index, and the
+            // last lane joins all.
+            let is_last = lane + 1 == self.lanes.len();
+            let joined_subtrees = if is_last { lane.count_ones() } else { lane.trailing_ones() };
             let mut host = LaneHost {
                 training: self,
-                lane_gradients: vec![FlatBuffer::default(); gradients.len()],
-                total_gradients: &mut gradients,
+                lane_gradients: vec![FlatBuffer::default(); subtree_sums.len()],
+                subtree_sums: &mut subtree_sums,
+                joined_subtrees: joined_subtrees as usize,
                 ends_lane: false,
             };
             for (index, batch) in microbatches.iter().enumerate() {
@@ -170,8 +175,9 @@ impl Training {
             }
         }
 
+        let gradients: Vec<FlatBuffer> = subtree_sums.into_iter().flatten().collect();
         let norms = ops::gpu::block_norms(self.gpu, &gradients, NORM_BLOCK);
-        let (sums, _) = PendingLossSums::read(&losses, norms);
+        let (sums, _) = PendingLossSums::read(&losses, ops::gpu::square_sums(self.gpu, norms));
         let [loss, targets] = [0, 1].map(|index| sums.iter().map(|it| it[index]).sum::<f64>());
 
         let formula = UpdateFormula::AdamW {
@@ -198,7 +204,10 @@ impl Training {
 struct LaneHost<'a> {
     training: &'a Training,
     lane_gradients: Vec<FlatBuffer>,
-    total_gradients: &'a mut [FlatBuffer],
+    /// For each entry, the sums of the earlier lanes' subtrees.
+    subtree_sums: &'a mut [Vec<FlatBuffer>],
+    /// How many of the last of these sums this lane is added to.
+    joined_subtrees: usize,
     ends_lane: bool,
 }
 
@@ -239,11 +248,20 @@ impl BlockHost for LaneHost<'_> {
     }
 
     fn finish_block(&mut self, block: usize) -> Result<(), PassAbandoned> {
-        if self.ends_lane {
-            for entry in self.training.table.block_entries(block) {
-                let gradient = self.take_gradient(entry);
-                self.total_gradients[entry].accumulate(gradient);
-            }
+        if !self.ends_lane {
+            return Ok(());
+        }
+
+        let entries = self.training.table.block_entries(block);
+        let mut all_terms = Vec::new();
+        for entry in entries.clone() {
+            let first_joined = self.subtree_sums[entry].len() - self.joined_subtrees;
+            let mut terms = self.subtree_sums[entry].split_off(first_joined);
+            terms.push(self.take_gradient(entry));
+            all_terms.push(terms);
+        }
+        for (entry, sum) in entries.zip(FlatBuffer::sum_from_right(all_terms)) {
+            self.subtree_sums[entry].push(sum);
         }
         Ok(())
     }
@@ -264,7 +282,8 @@ fn random_weights(gpu: Gpu, table: &ParamTable) -> FlatBuffer {
     }
 
     let mut weights = FlatBuffer::from(weights);
-    weights.attach_bf16_copy();
+    let has_tied_embeddings = table.blocks.last().is_some_and(|head| head.contains(&0));
+    weights.attach_bf16_copy(if has_tied_embeddings { 0 } else { table.block_range(0).end });
     weights
 }
 

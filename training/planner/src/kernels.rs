@@ -20,7 +20,7 @@ const RESIDUAL_ACCESSES: f64 = 8.0;
 const BRANCH_ACCESSES: f64 = 11.0;
 /// The same for each of a token's `mlp_width` features.
 const GELU_ACCESSES: f64 = 5.0;
-const SWIGLU_ACCESSES: f64 = 8.0;
+const SWIGLU_ACCESSES: f64 = 9.0;
 /// The forward pass's share of these accesses.
 const FORWARD_SHARE: f64 = 0.4;
 /// Reads and writes of the residual stream by the embedding and the final norm.
@@ -184,9 +184,9 @@ impl GpuCostModel<'_> {
     pub(super) fn gradient_accumulation_cost(&self) -> KernelCost {
         let lanes = self.workload.lanes_per_rank(self.mesh) as f64;
         let later_microbatches = self.workload.microbatches(self.mesh) as f64 - lanes;
-        // Within a lane, a matmul reads the sum so far and adds to it. Adding two lanes reads both
-        // and writes their sum.
-        let accesses = later_microbatches + 3.0 * (lanes - 1.0);
+        // Within a lane, a matmul reads the sum so far and adds to it. Each lane is then read once,
+        // and every second one writes a sum, which is read again unless it is the last.
+        let accesses = later_microbatches + amount_if(lanes > 1.0, 2.0 * lanes - 1.0);
         let bytes = F32_BYTES * accesses * self.mesh.parameters_per_rank(&self.workload.sizes);
         KernelCost { bytes, ..KernelCost::default() }
     }

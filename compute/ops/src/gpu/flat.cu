@@ -20,6 +20,22 @@ KERNEL add(real* out, const real* a, const real* b, i64 n) {
     store_pack(out + at, sum);
 }
 
+// A row of blocks computes `a + (b + (c + …))` for one row of `table`, which has the length, the address of the result and
+// those of the terms. The result may be one of the terms.
+KERNEL sum_from_right(const u64* __restrict__ table, int term_count) {
+    const u64* row = table + (2 + term_count) * blockIdx.y;
+    float* out = (float*)row[1];
+    const i64 packs = row[0] / PACK;
+    EACH(pack, packs) {
+        auto load = [&](int from_end) { return LOAD_PACK((const float*)row[1 + term_count - from_end] + pack * PACK); };
+        const auto last = load(0), before_last = load(1);
+        float sum[PACK];
+        EACH_IN_PACK(i) sum[i] = before_last[i] + last[i];
+        in_batches<2>(2, term_count, load, [&](int, const Pack<float, PACK>& x) { EACH_IN_PACK(i) sum[i] = x[i] + sum[i]; });
+        store_pack(out + pack * PACK, sum);
+    }
+}
+
 KERNEL narrow(real* __restrict__ out, const float* __restrict__ from, i64 n) { convert(out, from, n); }
 
 KERNEL widen(float* __restrict__ out, const real* __restrict__ from, i64 n) { convert(out, from, n); }

@@ -8,14 +8,18 @@ use burn::backend::Flex;
 use burn::backend::autodiff::NodeId;
 use burn::backend::flex::FlexTensor;
 use burn::backend::ops::FloatTensorOps;
-use cuda::{Argument, Buffer, Grid};
+use cuda::{Argument, Buffer, Gpu, Grid, WithTraffic};
 
-use super::{GpuValues, Kernels, PackedSources, find_values, packed, to_gpu_values, wrap_tensor};
+use super::{
+    CheckCase, GpuValues, Kernels, PACK_LEN, PackedSources, find_values, packed, to_gpu_values,
+    wrap_tensor,
+};
+use crate::flat::FlatBuffer;
 
 pub(super) const SOURCE: PackedSources = packed!("flat.cu");
 
-/// Limit on the thread blocks per part in `concat_buffers`. Every part gets as many blocks as the
-/// longest one, and most parts are much shorter.
+/// Limit on the thread blocks per part, in a launch for several buffers. Every part gets as many
+/// blocks as the longest one, and most parts are much shorter.
 const MAX_BLOCKS_PER_PART: usize = 1024;
 
 /// Launches a kernel that computes each element of the first buffer from those of the others. Its
@@ -43,6 +47,47 @@ pub(crate) fn add_values(a: GpuValues, b: GpuValues) -> GpuValues {
     let out = reusable_input.cloned().unwrap_or_else(|| a.uninit_like(len));
     launch_elementwise("add", &[&out, &a, &b]);
     out
+}
+
+/// Implements [`FlatBuffer::sum_from_right`] on a GPU. Each sum has `term_count` terms, at least two.
+pub(crate) fn sum_from_right(gpu: Gpu, sums: &[Vec<Buffer>], term_count: usize) -> Vec<Buffer> {
+    let allocate = |terms: &Vec<Buffer>| -> Buffer {
+        let len = terms[0].len();
+        assert!(terms.iter().all(|term| term.len() == len), "summands have the same length");
+        let reusable_term = terms.iter().find(|term| term.is_unique());
+        reusable_term.cloned().unwrap_or_else(|| gpu.alloc_uninit(len))
+    };
+    let results: Vec<Buffer> = sums.iter().map(allocate).collect();
+
+    // Sums with odd sizes get their own launch, so that they do not slow down the others.
+    let is_in_packs = |buffer: &Buffer| {
+        buffer.len().is_multiple_of(PACK_LEN)
+            && buffer.address().is_multiple_of((PACK_LEN * size_of::<f32>()) as u64)
+    };
+    let (wide_rows, narrow_rows): (Vec<_>, Vec<_>) =
+        results.iter().zip(sums).partition(|(_, terms)| terms.iter().all(is_in_packs));
+
+    for (rows, pack_len) in [(wide_rows, PACK_LEN), (narrow_rows, 1)] {
+        let kernels = Kernels::new(&SOURCE, gpu, false, &[pack_len]);
+        // The sums run along the grid's y dimension, which is limited to 65,535.
+        for rows in rows.chunks(u16::MAX.into()) {
+            let mut table: Vec<u64> = Vec::new();
+            let mut max_len: usize = 0;
+            let mut bytes: usize = 0;
+            for (result, terms) in rows {
+                table.extend([result.len() as u64, result.address()]);
+                table.extend(terms.iter().map(Buffer::address));
+                max_len = max_len.max(result.len());
+                bytes += (term_count + 1) * result.byte_len();
+            }
+
+            let blocks = (max_len / pack_len).div_ceil(256).min(MAX_BLOCKS_PER_PART);
+            let grid = Grid { blocks: [blocks, rows.len(), 1], threads: 256 };
+            let table = gpu.upload(&table);
+            kernels.launch("sum_from_right", grid, &[&WithTraffic(&table, bytes), &term_count]);
+        }
+    }
+    results
 }
 
 /// Adds two tensors of the same shape, on a GPU if either is there.
@@ -134,4 +179,23 @@ impl Drop for FlagState {
     fn drop(&mut self) {
         FLAGS.lock().unwrap_or_else(PoisonError::into_inner).remove(&self.0);
     }
+}
+
+pub(super) fn check_cases() -> Vec<CheckCase> {
+    let case = |term_count: usize| {
+        // The inputs are misaligned and shared. Their copies take the wide path, and are overwritten.
+        let run = move |inputs: Vec<FlatBuffer>| {
+            let shared_terms = inputs.chunks(term_count).map(<[FlatBuffer]>::to_vec);
+            let copies = inputs
+                .chunks(term_count)
+                .map(|terms| terms.iter().map(FlatBuffer::deep_copy).collect::<Vec<_>>());
+            let mut results = FlatBuffer::sum_from_right(shared_terms.chain(copies).collect());
+            results.extend(inputs);
+            results
+        };
+        let lengths = [4104, 13, 8].map(|len| vec![len; term_count]).concat();
+        CheckCase::with_results(format!("sums of {term_count} gradients"), &lengths, run)
+            .require_exact()
+    };
+    [2, 3, 5].map(case).into()
 }

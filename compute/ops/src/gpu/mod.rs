@@ -31,7 +31,9 @@ mod values;
 
 pub use cases::{CheckCase, CheckResult, check_cases};
 pub(crate) use cross_entropy::cross_entropy;
-pub(crate) use flat::{GradientFlag, add_tensors, add_values, concat_buffers, regroup_columns};
+pub(crate) use flat::{
+    GradientFlag, add_tensors, add_values, concat_buffers, regroup_columns, sum_from_right,
+};
 pub use memory::fallback_count;
 pub(crate) use memory::{
     find_values, to_compute_values, to_f32_buffer, to_gpu_values, wrap_tensor,
@@ -40,6 +42,7 @@ pub(crate) use optimizer::apply_update;
 pub use optimizer::block_norms;
 pub(crate) use output_loss::output_loss;
 pub use sources::{cudnn_in_use, load_kernels, sources};
+pub use sums::square_sums;
 pub(crate) use values::{
     GpuValues, Kernels, PACK_LEN, PackedSources, TypedSources, computes_in_bf16, packed, typed,
 };

@@ -34,34 +34,34 @@ KERNEL block_norms(float* norms, const u64* table, int gradients, int each) {
     if (threadIdx.x == 0) norms[blockIdx.x] = (float)sqrt(sum);
 }
 
-// `copy` is for the products, and may be null.
-INLINE void set_weight(float* weights, bf16* copy, i64 at, float weight) {
+// `copy` is for the products, and may be null. It has the weights from `copy_start` on.
+INLINE void set_weight(float* weights, bf16* copy, i64 copy_start, i64 at, float weight) {
     weights[at] = weight;
-    if (copy) copy[at] = weight;
+    if (copy && at >= copy_start) copy[at - copy_start] = weight;
 }
 
 // Each operation is rounded as on the processor, so the bits are the same.
-KERNEL adamw(float* weights, bf16* copy, float* firsts, float* seconds, const u64* table, int gradients, int each, float scale, float rate, float beta1, float beta2, float inverse_root, float epsilon) {
+KERNEL adamw(float* weights, bf16* copy, i64 copy_start, float* firsts, float* seconds, const u64* table, int gradients, int each, float scale, float rate, float beta1, float beta2, float inverse_root, float epsilon) {
     const Run run = own_run(table, gradients, each);
     for (int i = threadIdx.x; i < run.length; i += blockDim.x) {
         const i64 at = run.start + i;
         const float g = run.gradient[i] * scale, w = weights[at];
         const float m = firsts[at] * beta1 + g * (1.0f - beta1);
         const float v = seconds[at] * beta2 + g * g * (1.0f - beta2);
-        set_weight(weights, copy, at, w * run.keep - m / (sqrtf(v) * inverse_root + epsilon) * rate);
+        set_weight(weights, copy, copy_start, at, w * run.keep - m / (sqrtf(v) * inverse_root + epsilon) * rate);
         firsts[at] = m;
         seconds[at] = v;
     }
 }
 
 // Without momentum, `firsts` is null.
-KERNEL sgd(float* weights, bf16* copy, float* firsts, const u64* table, int gradients, int each, float scale, float rate, float momentum) {
+KERNEL sgd(float* weights, bf16* copy, i64 copy_start, float* firsts, const u64* table, int gradients, int each, float scale, float rate, float momentum) {
     const Run run = own_run(table, gradients, each);
     for (int i = threadIdx.x; i < run.length; i += blockDim.x) {
         const i64 at = run.start + i;
         const float w = weights[at];
         float m = run.gradient[i] * scale;
         if (firsts) firsts[at] = m = firsts[at] * momentum + m;
-        set_weight(weights, copy, at, w * run.keep - m * rate);
+        set_weight(weights, copy, copy_start, at, w * run.keep - m * rate);
     }
 }

@@ -69,6 +69,7 @@ pub(crate) fn apply_update(
         Some(GpuValues::F32WithBf16Copy(_, bf16_copy)) => Some(bf16_copy.clone()),
         _ => None,
     };
+    let copy_start = bf16_copy.as_ref().map_or(0, |copy| weights.len() - copy.len());
     // Make the weights and the moments `m` and `v` unshared, so that the kernel can update them in
     // place.
     let [weight_buffer, m, v] = [&mut *weights, m, v].map(|flat| {
@@ -100,6 +101,7 @@ pub(crate) fn apply_update(
                 &[
                     &weight_buffer,
                     &bf16_copy,
+                    &copy_start,
                     &m,
                     &v,
                     &entries,
@@ -121,6 +123,7 @@ pub(crate) fn apply_update(
                 &[
                     &weight_buffer,
                     &bf16_copy,
+                    &copy_start,
                     &m,
                     &entries,
                     &gradient_count,
@@ -136,6 +139,7 @@ pub(crate) fn apply_update(
 
 pub(super) fn check_cases() -> Vec<CheckCase> {
     const PART_LENGTHS: [usize; 5] = [1, 2 * ELEMENTS_PER_BLOCK + 3, ELEMENTS_PER_BLOCK, 130, 7];
+    const COPY_START: usize = 5;
     let len: usize = PART_LENGTHS.iter().sum();
     let update_case = |name: &str, formula: UpdateFormula, moment_count: usize| {
         // The first input is a one-element dummy, because `CheckCase` may round its first input to
@@ -150,7 +154,7 @@ pub(super) fn check_cases() -> Vec<CheckCase> {
             let parts: Vec<_> = gradients.iter().cloned().zip([1.0, 0.99, 0.9, 1.0, 0.5]).collect();
 
             let mut weight_buffer = weights.clone();
-            weight_buffer.attach_bf16_copy();
+            weight_buffer.attach_bf16_copy(COPY_START);
             let initial_weights = weight_buffer.clone();
             for gradient_scale in [0.3, -1.7] {
                 formula.apply([&mut weight_buffer, &mut m, &mut v], &parts, gradient_scale);
@@ -158,11 +162,11 @@ pub(super) fn check_cases() -> Vec<CheckCase> {
 
             // The initial weights were shared, so they must be unchanged.
             vec![
-                weight_buffer.clone().round_to_bf16(&device),
+                weight_buffer.view(COPY_START..len).round_to_bf16(&device),
                 weight_buffer,
                 m,
                 v,
-                initial_weights.clone().round_to_bf16(&device),
+                initial_weights.view(COPY_START..len).round_to_bf16(&device),
                 initial_weights,
             ]
         };

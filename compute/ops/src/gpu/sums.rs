@@ -1,18 +1,20 @@
-//! Residual addition, bias addition and column sums on a GPU.
+//! Residual addition, bias addition, column sums and sums of squares on a GPU.
 
 use burn::backend::flex::FlexTensor;
 use cuda::{Buffer, Gpu, Grid, Source};
 
 use super::linear::{activation_backward, add_branch, apply_activation};
 use super::{CheckCase, to_compute_values, to_f32_buffer, to_gpu_values, wrap_tensor};
+use crate::flat::FlatBuffer;
 use crate::fused::FusedOp;
 use crate::linear::Activation;
 
 pub(super) const SOURCE: Source = cuda::source!("sums.cu");
 
-/// The columns that a thread block sums. Must match `sums.cu`, as must the next constant.
+/// The columns that a thread block sums. Must match `sums.cu`, as must the next two constants.
 const COLUMNS_PER_BLOCK: usize = 16;
 const MAX_THREADS_PER_COLUMN: usize = 32;
+const SQUARES_PER_SUM: usize = 256;
 /// Up to this many rows are summed in a single launch.
 const MAX_SINGLE_PASS_ROWS: usize = 2048;
 /// Larger inputs are first summed in groups of this many rows, to keep the whole GPU busy.
@@ -34,6 +36,16 @@ pub(super) fn column_sums(values: &Buffer, columns: usize) -> Buffer {
     let grid = Grid::new(groups * columns.div_ceil(COLUMNS_PER_BLOCK), threads);
     gpu.launch(&SOURCE, "column_sums", grid, &[&out, values, &rows, &columns, &group_rows]);
     if groups == 1 { out } else { column_sums(&out, columns) }
+}
+
+/// Computes the lowest levels of a binary tree over the squares of `values`, in which each node adds
+/// two neighbours. Returns the nodes of the last of these levels, each as an `f64` in two elements.
+pub fn square_sums(gpu: Gpu, values: FlatBuffer) -> FlatBuffer {
+    let values = values.into_gpu_buffer(gpu);
+    let sums = gpu.alloc_uninit::<f64>(values.len().div_ceil(SQUARES_PER_SUM));
+    let grid = Grid::new(sums.len(), SQUARES_PER_SUM);
+    gpu.launch(&SOURCE, "square_sums", grid, &[&sums, &values, &values.len()]);
+    sums.cast::<f32>().into()
 }
 
 /// Computes `x + branch` or `x + (branch + bias)` in f32.

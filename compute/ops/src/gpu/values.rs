@@ -79,7 +79,8 @@ impl Kernels {
 pub(crate) enum GpuValues {
     F32(Buffer),
     Bf16(Buffer<bf16>),
-    /// Master weights or the gradient of the residual stream, and a rounded copy for matmuls.
+    /// Master weights or the gradient of the residual stream, and a rounded copy for matmuls. The
+    /// copy may be shorter, and then has the last elements.
     F32WithBf16Copy(Buffer, Buffer<bf16>),
 }
 
@@ -149,7 +150,9 @@ impl GpuValues {
             Self::F32(buffer) => Self::F32(buffer.view(range)),
             Self::Bf16(buffer) => Self::Bf16(buffer.view(range)),
             Self::F32WithBf16Copy(buffer, bf16_copy) => {
-                Self::F32WithBf16Copy(buffer.view(range.clone()), bf16_copy.view(range))
+                let copy_start = buffer.len() - bf16_copy.len();
+                let [start, end] = [range.start, range.end].map(|it| it.saturating_sub(copy_start));
+                Self::F32WithBf16Copy(buffer.view(range), bf16_copy.view(start..end))
             }
         }
     }
@@ -205,8 +208,11 @@ impl GpuValues {
 
     pub(crate) fn into_bf16(self) -> Buffer<bf16> {
         match self {
-            Self::Bf16(buffer) | Self::F32WithBf16Copy(_, buffer) => buffer,
-            Self::F32(buffer) => {
+            Self::Bf16(buffer) => buffer,
+            Self::F32WithBf16Copy(buffer, bf16_copy) if bf16_copy.len() == buffer.len() => {
+                bf16_copy
+            }
+            Self::F32(buffer) | Self::F32WithBf16Copy(buffer, _) => {
                 let out: Buffer<bf16> = buffer.gpu().alloc_uninit(buffer.len());
                 launch_elementwise("narrow", &[&out.clone().into(), &buffer.into()]);
                 out

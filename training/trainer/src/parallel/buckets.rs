@@ -103,17 +103,11 @@ impl GradientReducer for GradientBuckets {
     fn push(
         &mut self,
         block: usize,
-        mut gradient: FlatSegments,
+        gradient: FlatSegments,
         completed: CompletedLanes,
         lanes: &LanePlan,
         DataGroups { peers, .. }: DataGroups<'_>,
     ) -> Result<(), CollectiveError> {
-        // With one contiguous buffer, a GPU adds a lane in a single kernel launch, and sends a
-        // bucket in a single exchange.
-        let joins_segments = peers.device.gpu().is_some() && lanes.tree().lanes() > 1;
-        if joins_segments {
-            gradient = gradient.into_contiguous();
-        }
         let bucket = &mut self.buckets[self.bucket_of_block[block]];
         bucket.block_sums[block - bucket.first_block].push(completed.subtree(), gradient);
 
@@ -125,6 +119,8 @@ impl GradientReducer for GradientBuckets {
         }
 
         let (subtrees, sums): (Vec<_>, Vec<_>) = bucket.take_sums().into_iter().unzip();
+        // With one contiguous buffer, a GPU sends a bucket in a single exchange.
+        let joins_segments = peers.device.gpu().is_some() && lanes.tree().lanes() > 1;
         let split_into_groups = |sum: FlatSegments| {
             let sum = if joins_segments { sum.into_contiguous() } else { sum };
             sum.into_groups(MIN_STANDALONE_LEN).into_iter()

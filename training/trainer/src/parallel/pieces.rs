@@ -28,12 +28,14 @@ impl FlatSegments {
         self.0.extend(other.0);
     }
 
-    /// Adds segments that cover the same ranges, element-wise.
-    pub fn accumulate(&mut self, other: Self) {
-        other
-            .0
-            .into_iter()
-            .for_each(|(start, segment)| self.0.entry(start).or_default().accumulate(segment));
+    /// Computes `a + (b + (c + …))` for terms whose segments cover the same ranges.
+    pub fn sum_from_right(terms: Vec<Self>) -> Self {
+        let mut terms_by_start: BTreeMap<usize, Vec<FlatBuffer>> = BTreeMap::new();
+        for (start, segment) in terms.into_iter().flat_map(|term| term.0) {
+            terms_by_start.entry(start).or_default().push(segment);
+        }
+        let (starts, sums): (Vec<usize>, Vec<Vec<FlatBuffer>>) = terms_by_start.into_iter().unzip();
+        Self(starts.into_iter().zip(FlatBuffer::sum_from_right(sums)).collect())
     }
 
     /// Returns the segments, in order.

@@ -12,16 +12,16 @@ use super::pieces::FlatSegments;
 
 /// A gradient, or a part of one.
 pub trait Gradient: Default {
-    /// Adds a gradient of the same shape.
-    fn add(&mut self, other: Self);
+    /// Computes `a + (b + (c + …))` for gradients of the same shape.
+    fn sum_from_right(terms: Vec<Self>) -> Self;
 
     /// Rounds the values to bf16.
     fn round(&mut self);
 }
 
 impl Gradient for FlatBuffer {
-    fn add(&mut self, other: Self) {
-        self.accumulate(other);
+    fn sum_from_right(terms: Vec<Self>) -> Self {
+        FlatBuffer::sum_from_right(vec![terms]).remove(0)
     }
 
     fn round(&mut self) {
@@ -31,8 +31,8 @@ impl Gradient for FlatBuffer {
 }
 
 impl Gradient for FlatSegments {
-    fn add(&mut self, other: Self) {
-        self.accumulate(other);
+    fn sum_from_right(terms: Vec<Self>) -> Self {
+        FlatSegments::sum_from_right(terms)
     }
 
     fn round(&mut self) {
@@ -42,20 +42,16 @@ impl Gradient for FlatSegments {
 
 /// Adds up the gradients of consecutive lanes, in the order of the lane tree.
 pub struct GradientFold<T> {
-    fold: LaneFold<T>,
+    /// A lane can complete several levels of the tree. The fold only collects their terms, so that
+    /// one pass over memory adds them all. Between two lanes, each subtree has a single term.
+    fold: LaneFold<Vec<T>>,
     precision: GradientPrecision,
 }
 
 impl<T: Gradient> GradientFold<T> {
     pub fn new(tree: LaneTree, precision: GradientPrecision) -> Self {
-        let add: fn(&mut T, T) = match precision {
-            GradientPrecision::F32 => T::add,
-            GradientPrecision::Bf16 => |sum, addend| {
-                sum.add(addend);
-                sum.round();
-            },
-        };
-        Self { fold: LaneFold::new(tree, add), precision }
+        let collect_terms: fn(&mut Vec<T>, Vec<T>) = |left, right| left.extend(right);
+        Self { fold: LaneFold::new(tree, collect_terms), precision }
     }
 
     /// Adds the gradient of the next lanes.
@@ -64,11 +60,81 @@ impl<T: Gradient> GradientFold<T> {
         if self.precision == GradientPrecision::Bf16 && lanes.len == 1 {
             gradient.round();
         }
-        self.fold.push_subtree(lanes, gradient);
+        self.fold.push_subtree(lanes, vec![gradient]);
+
+        let Some(terms) = self.fold.last_sum_mut().filter(|terms| terms.len() > 1) else { return };
+        let add_and_round = |right: T, left: T| {
+            let mut sum = T::sum_from_right(vec![left, right]);
+            sum.round();
+            sum
+        };
+        let sum = match self.precision {
+            GradientPrecision::F32 => T::sum_from_right(std::mem::take(terms)),
+            GradientPrecision::Bf16 => {
+                terms.drain(..).rev().reduce(add_and_round).unwrap_or_default()
+            }
+        };
+        terms.push(sum);
     }
 
     /// See [`LaneFold::finish`].
     pub fn finish(&mut self) -> Vec<(Subtree, T)> {
-        self.fold.finish()
+        let sums = self.fold.finish().into_iter();
+        sums.map(|(subtree, mut terms)| (subtree, terms.remove(0))).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use ops::testing::seeded_noise;
+
+    use super::*;
+
+    /// Returns a lane's gradient. The magnitudes differ, so that another order rounds differently.
+    fn lane_values(lane: u32) -> Vec<f32> {
+        let scale = [1.1, -310.7, 0.013, 47.3, 290.9][lane as usize % 5];
+        seeded_noise(&lane.to_string(), 21).into_iter().map(|value| scale * value).collect()
+    }
+
+    fn tree_sum(node: Subtree, precision: GradientPrecision) -> FlatBuffer {
+        let mut sum = match node.children() {
+            Some((left, right)) => {
+                let mut sum = tree_sum(left, precision);
+                sum.accumulate(tree_sum(right, precision));
+                sum
+            }
+            None => FlatBuffer::from(lane_values(node.start)),
+        };
+        if precision == GradientPrecision::Bf16 {
+            sum.round();
+        }
+        sum
+    }
+
+    #[test]
+    fn lanes_are_summed_in_tree_order_on_every_device() {
+        for device in [Device::Cpu, Device::Gpu(cuda::testing::mock_gpu())] {
+            let lane_gradient = |lane: u32| {
+                let values = lane_values(lane);
+                let mut segments =
+                    [&values[..16], &values[16..]].map(|it| FlatBuffer::from(it.to_vec()));
+                segments.iter_mut().for_each(|segment| segment.move_to(&device));
+                FlatSegments::new(0, segments)
+            };
+
+            for precision in [GradientPrecision::F32, GradientPrecision::Bf16] {
+                for lanes in [1, 2, 3, 7, 8, 11] {
+                    let tree = LaneTree::new(lanes);
+                    let mut fold = GradientFold::new(tree, precision);
+                    for lane in 0..lanes {
+                        fold.push(Subtree { start: lane, len: 1 }, lane_gradient(lane));
+                    }
+
+                    let actual = fold.finish().remove(0).1.get(0..21);
+                    let expected = tree_sum(tree.root(), precision);
+                    assert_eq!(actual.read(), expected.read(), "{lanes} lanes in {precision:?}");
+                }
+            }
+        }
     }
 }

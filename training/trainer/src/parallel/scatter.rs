@@ -151,7 +151,7 @@ impl GradientReducer for ShardedGradients {
     fn push(
         &mut self,
         block: usize,
-        mut gradient: FlatSegments,
+        gradient: FlatSegments,
         completed: CompletedLanes,
         lanes: &LanePlan,
         groups: DataGroups<'_>,
@@ -166,10 +166,6 @@ impl GradientReducer for ShardedGradients {
         let device = &groups.peers.device;
         let subtrees_by_rank = lanes.round_subtrees(assigned_lane.round);
         let own_subtrees = &subtrees_by_rank[self.shard];
-        if device.gpu().is_some() && own_subtrees.iter().any(|subtree| subtree.len > 1) {
-            // With one contiguous buffer, adding a lane is a single kernel launch.
-            gradient = gradient.into_contiguous();
-        }
         // A rank without lanes must still pass a buffer to the exchange, which ignores its values.
         if assigned_lane.contributes || own_subtrees.is_empty() {
             own_lanes.push(completed.subtree(), gradient);

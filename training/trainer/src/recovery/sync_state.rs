@@ -176,8 +176,14 @@ pub fn synchronize_state(
         state.buffers_mut().into_iter().for_each(|buffer| buffer.move_to(&rank_state.device));
     }
     // Keep a bf16 copy only of unsharded weights. Shards are rounded when they are gathered.
+    let problem = rank_state.training.network();
+    let sizes = problem.and_then(|problem| problem.transformer_sizes(&rank_state.spec));
     if let Some(state) = rank_state.state.as_mut().filter(|_| mesh.shards() == 1) {
-        state.values.attach_bf16_copy();
+        // Embeddings are looked up in f32, so they need a copy only if the head is tied to them.
+        let untied_embeddings = sizes
+            .filter(|sizes| !sizes.has_tied_embeddings)
+            .and_then(|_| state.layout.local_range(&rank_state.table.block_range(0)));
+        state.values.attach_bf16_copy(untied_embeddings.map_or(0, |range| range.end));
     }
     Ok(SyncedState { state_source, base })
 }

@@ -17,11 +17,18 @@ pub const NORM_BLOCK: usize = 4096;
 
 /// A rank's sum of squared gradients for each norm block, with 0 for blocks that it does not hold.
 /// Ranks hold only whole blocks, so the sums from different shards can be added.
-pub struct BlockSums {
-    sums: Vec<f64>,
-    /// The blocks whose norms are computed on the GPU.
-    gpu_blocks: Vec<Range<usize>>,
-    gpu_norms: FlatBuffer,
+pub struct BlockSums(PendingSums);
+
+enum PendingSums {
+    Blocks {
+        sums: Vec<f64>,
+        /// The blocks whose norms are computed on the GPU.
+        gpu_blocks: Vec<Range<usize>>,
+        gpu_norms: FlatBuffer,
+    },
+    /// A GPU that has all blocks also adds the lowest levels of their tree, because it would idle
+    /// while the host did. [`norm`] gives the same bits for these sums as for the blocks'.
+    Subtrees(FlatBuffer),
 }
 
 impl BlockSums {
@@ -31,8 +38,14 @@ impl BlockSums {
         table: &ParamTable,
         layout: &StateLayout,
         gradient: &[FlatBuffer],
-        tensor_size: u32,
+        mesh: &Mesh,
     ) -> Self {
+        let gpu = gradient.iter().find_map(FlatBuffer::gpu_buffer).map(cuda::Buffer::gpu);
+        if let Some(gpu) = gpu.filter(|_| !mesh.is_sharded()) {
+            let norms = ops::gpu::block_norms(gpu, gradient, NORM_BLOCK);
+            return Self(PendingSums::Subtrees(ops::gpu::square_sums(gpu, norms)));
+        }
+
         let mut first_block_of = HashMap::with_capacity(table.entries.len());
         let mut blocks = 0;
         for entry in &table.entries {
@@ -40,10 +53,9 @@ impl BlockSums {
             blocks += entry.range.len().div_ceil(NORM_BLOCK);
         }
 
-        let mut sums = vec![0.0; blocks * tensor_size as usize];
+        let mut sums = vec![0.0; blocks * mesh.tensor_size as usize];
         let mut gpu_blocks = Vec::new();
         let mut gpu_gradients = Vec::new();
-        let gpu = gradient.iter().find_map(FlatBuffer::gpu_buffer).map(cuda::Buffer::gpu);
         let parts = layout.param_slices(table).zip(gradient);
         for (part, gradient) in parts.filter(|(part, _)| layout.is_first_holder(part.entry)) {
             let first = blocks * layout.tensor_rank as usize
@@ -63,21 +75,34 @@ impl BlockSums {
         let gpu_norms = gpu
             .map(|gpu| ops::gpu::block_norms(gpu, &gpu_gradients, NORM_BLOCK))
             .unwrap_or_default();
-        Self { sums, gpu_blocks, gpu_norms }
+        Self(PendingSums::Blocks { sums, gpu_blocks, gpu_norms })
     }
 
     /// Returns the buffer that must be downloaded and passed to [`Self::finish`].
     pub fn pending_download(&self) -> FlatBuffer {
-        self.gpu_norms.clone()
+        match &self.0 {
+            PendingSums::Blocks { gpu_norms, .. } => gpu_norms.clone(),
+            PendingSums::Subtrees(sums) => sums.clone(),
+        }
     }
 
-    /// Returns the sums of all blocks, including those downloaded from the GPU.
-    pub fn finish(mut self, downloaded: &[f32]) -> Vec<f64> {
-        assert_eq!(downloaded.len(), self.gpu_norms.len(), "a norm for each block");
-        for (block, norm) in self.gpu_blocks.into_iter().flatten().zip(downloaded) {
-            self.sums[block] = f64::from(*norm) * f64::from(*norm);
+    /// Returns all sums, including those downloaded from the GPU. If the state is sharded, there is
+    /// one for each block.
+    pub fn finish(self, downloaded: &[f32]) -> Vec<f64> {
+        assert_eq!(downloaded.len(), self.pending_download().len(), "all values are downloaded");
+        let PendingSums::Blocks { mut sums, gpu_blocks, .. } = self.0 else {
+            return downloaded
+                .as_chunks::<2>()
+                .0
+                .iter()
+                .copied()
+                .map(bytemuck::cast::<[f32; 2], f64>)
+                .collect();
+        };
+        for (block, norm) in gpu_blocks.into_iter().flatten().zip(downloaded) {
+            sums[block] = f64::from(*norm) * f64::from(*norm);
         }
-        self.sums
+        sums
     }
 }
 
@@ -195,6 +220,19 @@ mod tests {
             }
             assert!(totals.len() < block_sums.len());
             assert_eq!(subtrees_of(0).norm(&totals), norm(&block_sums));
+        }
+    }
+
+    #[test]
+    fn a_gpu_adds_the_lowest_levels_in_the_order_of_the_tree() {
+        let gpu = cuda::testing::mock_gpu();
+        for len in [1, 3, 256, 257, 1500] {
+            let norms: Vec<f32> = (0..len).map(|i: i32| 1.7f32.powi(i % 23)).collect();
+            let squares: Vec<f64> = norms.iter().map(|&it| f64::from(it) * f64::from(it)).collect();
+
+            let sums = BlockSums(PendingSums::Subtrees(ops::gpu::square_sums(gpu, norms.into())));
+            let downloaded = sums.pending_download().read().into_owned();
+            assert_eq!(tree_sum(&sums.finish(&downloaded)), tree_sum(&squares), "{len} blocks");
         }
     }
 

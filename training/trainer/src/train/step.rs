@@ -133,8 +133,7 @@ impl Trainer {
 
         let Some(state) = &rank_state.state else { return Err(missing_state_error()) };
         let gradient = &rank_state.update.gradient;
-        let blocks =
-            BlockSums::new(&rank_state.table, &state.layout, gradient, self.mesh.tensor_size);
+        let blocks = BlockSums::new(&rank_state.table, &state.layout, gradient, &self.mesh);
         self.profiler.enter_phase("wait for the losses and the norm");
         let (microbatch_sums, norms) =
             self.download(rank_state.device, pending, blocks.pending_download())?;
