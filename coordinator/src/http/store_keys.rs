@@ -344,6 +344,7 @@ mod tests {
             prepared_folder: prepared_folder.map(str::to_owned),
             streamed_channels: Vec::new(),
             allow_unverified_data: false,
+            first_file_digests: Default::default(),
         })
     }
 

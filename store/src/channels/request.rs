@@ -6,11 +6,13 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use api::config::StoreSection;
+use api::provenance::DataDigest;
 use api::spec::buckets::{ObjectSelection, SelectionRule, bucket_and_key, is_object_uri};
 use api::units::format_count;
 
 use super::augmented_manifest::gather_manifest_files;
 use super::bucket::{BucketReader, ListOptions};
+use super::digest::digest_channel;
 use super::download::DownloadProgress;
 use super::enclosing_table::{find_enclosing_log, log_locations};
 use super::listing::ChannelListing;
@@ -112,6 +114,14 @@ impl ChannelRequest<'_> {
             ))),
             None => Ok(()),
         }
+    }
+
+    /// Computes the digest of the channel's files, as workers record it for a run.
+    pub fn digest(&self) -> Result<DataDigest, ChannelError> {
+        let Self { uri, selection, store, .. } = *self;
+        self.block_on(async || {
+            digest_channel(uri.to_owned(), selection.cloned(), store.clone()).await
+        })
     }
 
     /// Lists the channel's files without reading them.

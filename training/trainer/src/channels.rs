@@ -22,7 +22,7 @@ use data::{
     holds_token_shards,
 };
 use learners::LearnError;
-use store::{ChannelListing, ChannelRequest, Store, StoreError};
+use store::{ChannelError, ChannelListing, ChannelRequest, Store, StoreError};
 
 use self::base_backup::BaseBackup;
 pub(crate) use self::kept_files::KeptFiles;
@@ -113,7 +113,7 @@ pub(crate) struct ChannelOpener<'a> {
 }
 
 impl<'a> ChannelOpener<'a> {
-    fn without_cluster(spec: &'a JobSpec, store: &'a StoreSection) -> Self {
+    pub(crate) fn without_cluster(spec: &'a JobSpec, store: &'a StoreSection) -> Self {
         Self {
             spec,
             store,
@@ -130,6 +130,20 @@ impl<'a> ChannelOpener<'a> {
             self.with_request(name, |request| request.refuse_part_of_table())?;
         }
         Ok(())
+    }
+
+    /// Returns whether a channel's files are known to have the digest `expected`.
+    pub(crate) fn has_file_digest(&self, name: &str, expected: &str) -> Result<bool, TrainError> {
+        self.with_request(name, |request| {
+            // The digest does not cover the files that a manifest refers to.
+            if request.is_augmented_manifest() {
+                return Ok(false);
+            }
+            match request.digest() {
+                Err(ChannelError::Invalid(_)) => Ok(false),
+                result => Ok(result?.digest == expected),
+            }
+        })
     }
 
     /// Lists or downloads every channel.

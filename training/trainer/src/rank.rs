@@ -22,7 +22,7 @@ use store::Store;
 
 use crate::channels::{ChannelOpener, KeptFiles, KeptTokenizer, SharedPreparation};
 use crate::data_plane::tcp_options;
-use crate::earlier_files::open_matching_task;
+use crate::earlier_files::{accepts_other_pixels, open_matching_task};
 use crate::error::TrainError;
 use crate::recovery::member::{GangMember, final_flight_log};
 use crate::recovery::membership::Membership;
@@ -34,6 +34,13 @@ use crate::{device, settings, startup};
 const ASSIGNMENT_TIMEOUT: Duration = Duration::from_secs(60);
 /// How often a long download is reported to the leader.
 const DOWNLOAD_REPORT_INTERVAL: Duration = Duration::from_secs(60);
+
+/// The fields of [`RankState`] that come from reading the data.
+struct OpenedTask {
+    training: TrainingTask,
+    changed_files_hint: String,
+    accepts_other_pixels: bool,
+}
 
 /// Runs one rank to completion. The exit code follows [`ExitClass`].
 pub fn run_rank() -> ExitCode {
@@ -123,7 +130,7 @@ fn run(
 
     let store_config = store;
     let store = Store::open(&store_config, &store_config.uri).map_err(SaveError::from)?;
-    let (training, changed_files_hint) =
+    let OpenedTask { training, changed_files_hint, accepts_other_pixels } =
         load_kernels_during(device, || open_task(control, &assignment, &store_config, &store))?;
     if let Some(rejected_kernel) =
         device.gpu().and_then(|gpu| gpu.rejected_kernels().into_iter().next())
@@ -182,7 +189,7 @@ fn run(
         spec,
         training,
         changed_files_hint,
-        allow_unverified_data: assignment.allow_unverified_data,
+        accepts_other_pixels,
         table,
         frozen_weights: Default::default(),
         optimizer,
@@ -217,13 +224,13 @@ fn run(
     result.map(|_| ()).map_err(|error| error.with_memory_advice(&assignment.spec))
 }
 
-/// Reads the data and builds the model. Also returns [`RankState::changed_files_hint`].
+/// Reads the data and builds the model.
 fn open_task(
     control: &ControlSocket,
     assignment: &TrainAssignment,
     store_config: &StoreSection,
     store: &Store,
-) -> Result<(TrainingTask, String), TrainError> {
+) -> Result<OpenedTask, TrainError> {
     let on_progress = Arc::new(progress_reporter(control.clone(), "the data"));
     let preparation = assignment.prepared_folder.clone().map(|folder| SharedPreparation {
         store: store.clone(),
@@ -263,6 +270,7 @@ fn open_task(
     let spec = kept_tokenizer.as_ref().map_or(&assignment.spec, |kept| &kept.spec);
     let opener = ChannelOpener { spec, ..opener };
     let mut task = open_matching_task(&opener, channels, store, assignment.restore.as_ref())?;
+    let accepts_other_pixels = accepts_other_pixels(&opener, &task, store, assignment)?;
 
     // Only at step 0 are the files certain to be those that the checkpoints will fit.
     let keeps_inputs = assignment.restore.is_none() && assignment.rank.0 == 0 && !assignment.spare;
@@ -280,7 +288,8 @@ fn open_task(
         let reporter = progress_reporter(control.clone(), "the initial weights");
         problem.on_load_progress = Some(Arc::new(reporter));
     }
-    Ok((task, kept_files.changed_files_hint()))
+    let changed_files_hint = kept_files.changed_files_hint();
+    Ok(OpenedTask { training: task, changed_files_hint, accepts_other_pixels })
 }
 
 /// Returns this rank's lanes if the job is only data-parallel, as learners are.

@@ -344,6 +344,7 @@ pub fn train_assignment(task: &TaskId) -> Box<Assignment> {
         prepared_folder: None,
         streamed_channels: Vec::new(),
         allow_unverified_data: false,
+        first_file_digests: Default::default(),
         watch: Default::default(),
     }))
 }

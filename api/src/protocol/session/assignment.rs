@@ -4,6 +4,7 @@
 //! ranks form a new process group. A *spare* is a standby process that can replace a lost rank. A
 //! *command* is a workload that runs a user's own program.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
@@ -156,6 +157,9 @@ pub struct TrainAssignment {
     /// Whether to accept a checkpoint with which the data cannot be compared.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub allow_unverified_data: bool,
+    /// The digest of the files that each channel had when the job began, if a worker recorded one.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub first_file_digests: BTreeMap<String, String>,
 }
 
 /// A running process's position in the next generation.

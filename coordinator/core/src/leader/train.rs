@@ -10,11 +10,14 @@
 //! processes act as ranks (`program.rs`). The `draft` parameters collect the writes and side
 //! effects of the leader's current decision.
 
+use std::collections::BTreeMap;
+
 use api::ids::{Name, Rank, Secret};
 use api::job::JobSpec;
 use api::protocol::session::{ExitCause, StopCause, TrainAssignment};
 use api::records::{GenerationFailure, JobStatus, Phase, Placement, SetupAttempts};
 use api::spec::limit::TimeLimit;
+use api::tracking::Dataset;
 use api::units::TimeSpan;
 
 use super::Leader;
@@ -620,7 +623,18 @@ pub(super) fn rank_assignment(
         prepared_folder: None,
         streamed_channels: streamed_reports.map(|report| report.channel.clone()).collect(),
         allow_unverified_data: job.status.allow_unverified_data,
+        first_file_digests: first_file_digests(&job.status.tracking.datasets),
     }
+}
+
+/// Returns the first recorded digest of each channel. A later one may be from a resume that was
+/// refused.
+fn first_file_digests(datasets: &[Dataset]) -> BTreeMap<String, String> {
+    let mut digests = BTreeMap::new();
+    for dataset in datasets.iter().filter(|it| it.digest_coverage().is_some()) {
+        digests.entry(dataset.name.clone()).or_insert_with(|| dataset.digest.clone());
+    }
+    digests
 }
 
 /// Returns "from step 100" or "from the beginning".
@@ -642,4 +656,22 @@ pub(super) fn describe_stop_point(status: &JobStatus) -> String {
 /// Returns how much of `stop.max_time` earlier generations have used.
 pub(super) fn time_budget_used_ms(status: &JobStatus) -> u64 {
     status.elapsed_ms.saturating_sub(status.elapsed_at_resume_ms)
+}
+
+#[cfg(test)]
+mod tests {
+    use api::provenance::{DataDigest, DigestCoverage};
+
+    use super::*;
+
+    #[test]
+    fn ranks_get_the_digests_that_the_job_began_with() {
+        let datasets = ["first", "second"].map(|digest| {
+            let coverage = DigestCoverage::Content;
+            let digest = DataDigest { digest: digest.to_owned(), coverage, files: 1, bytes: 1 };
+            Dataset::from_channel("train", "file:///images", Some(digest))
+        });
+        let expected = BTreeMap::from([("train".to_owned(), "first".to_owned())]);
+        assert_eq!(first_file_digests(&datasets), expected);
+    }
 }

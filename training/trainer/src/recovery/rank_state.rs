@@ -25,8 +25,8 @@ pub struct RankState {
     /// Ends an error about different data with the files that were removed or changed since the job
     /// began. Empty if there are none.
     pub changed_files_hint: String,
-    /// Whether to accept a checkpoint with which the data cannot be compared.
-    pub allow_unverified_data: bool,
+    /// Whether to accept a checkpoint whose data digest covers pixels from other image decoders.
+    pub accepts_other_pixels: bool,
     /// Where the parameters are in flat buffers.
     pub table: ParamTable,
     /// The weights of this rank's blocks that are not trained.

@@ -335,11 +335,11 @@ fn check_compatibility(
 
     let has_other_pixels = manifest.data_digest != info.data_digest
         && was_decoded_differently(&rank_state.training, manifest);
-    if has_other_pixels && !rank_state.allow_unverified_data {
+    if has_other_pixels && !rank_state.accepts_other_pixels {
         return Err(TrainError::Job(format!(
             "the checkpoint at step {} is from a release that decoded JPEG and WebP images \
-             differently, so the job cannot check that its images are unchanged: if they are, use \
-             `cluster resume` with --allow-changed-data; otherwise submit a new job",
+             differently, and no recorded digest shows that the files are unchanged: if they are, \
+             use `cluster resume` with --allow-changed-data; otherwise submit a new job",
             step.0
         )));
     }
