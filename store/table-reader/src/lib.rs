@@ -71,6 +71,15 @@ pub fn quote_cell(text: &str) -> std::borrow::Cow<'_, str> {
     }
 }
 
+/// Describes a row that has `found` cells in a table with `expected` columns.
+pub fn describe_wrong_width(found: usize, expected: usize) -> String {
+    let cause = match found > expected {
+        true => " (a value that contains the separator needs quotes)",
+        false => "",
+    };
+    format!("{found} cells, expected {expected}{cause}")
+}
+
 /// Truncates and escapes user text for a message.
 pub fn excerpt(text: &str) -> String {
     const MAX_CHARACTERS: usize = 40;

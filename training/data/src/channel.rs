@@ -53,6 +53,8 @@ pub struct Channel<'a> {
     /// Whether to choose the files of tables and images as earlier releases did, to resume a job
     /// that one of them started.
     pub uses_earlier_rules: bool,
+    /// Whether a job file names the channel. Otherwise, errors advise command line options.
+    pub has_job_file: bool,
     /// If set, the data are read from these files instead of from `path`.
     pub stream: Option<&'a Arc<dyn StreamedFiles>>,
 }
@@ -67,6 +69,7 @@ impl<'a> Channel<'a> {
             allow_skipped: false,
             is_resumed: false,
             uses_earlier_rules: false,
+            has_job_file: true,
             stream: None,
         }
     }
@@ -85,6 +88,7 @@ impl<'a> Channel<'a> {
             allow_skipped,
             is_resumed,
             uses_earlier_rules,
+            has_job_file: true,
             stream,
         })
     }
@@ -106,7 +110,11 @@ impl<'a> Channel<'a> {
     /// Returns the channel's path, labelled with its name for error messages.
     pub fn source(&self) -> DataSource<'a> {
         let source = DataSource::channel(self.name, self.path).with_content_type(self.content_type);
-        DataSource { uses_earlier_rules: self.uses_earlier_rules, ..source }
+        DataSource {
+            uses_earlier_rules: self.uses_earlier_rules,
+            has_job_file: self.has_job_file,
+            ..source
+        }
     }
 
     /// Lists the channel's data files in name order, and records skipped files in `findings`. The

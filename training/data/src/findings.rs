@@ -218,9 +218,9 @@ impl ChannelFindings {
         }
 
         let summary = counts.join(" and ");
-        let override_hint = match source.channel {
-            Some(_) => "set `allow_skipped = true` at the top of the job file, before any [table],",
-            None => "use --allow-skipped",
+        let override_hint = match source.has_job_file {
+            true => "set `allow_skipped = true` at the top of the job file, before any [table],",
+            false => "use --allow-skipped",
         };
         Err(source.malformed(format!(
             "{summary} cannot be used, first error: {first_problem}; fix or remove them, or \

@@ -185,7 +185,9 @@ fn load_images(
         // Check again with skipping disallowed, to fail with the reason for the first skipped
         // sample. That is more useful than "holds no image".
         findings.check_skipped(&source, 0, false)?;
-        return Err(source.malformed("holds no image"));
+        let is_table = format == StorageFormat::Tables;
+        let message = if is_table { tables::NO_ROWS_MESSAGE } else { "holds no image" };
+        return Err(source.malformed(message));
     }
 
     check_shift(options.augment, store.shape)?;

@@ -153,6 +153,7 @@ pub async fn check(global: &GlobalArgs, args: &DataCheckArgs) -> Result<()> {
                     stream: stream.as_ref(),
                     content_type: content_type.as_deref(),
                     allow_skipped: args.allow_skipped,
+                    has_job_file: false,
                     ..Channel::new(name, path)
                 })
                 .collect();

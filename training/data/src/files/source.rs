@@ -28,17 +28,26 @@ pub struct DataSource<'a> {
     pub(crate) content_type: Option<&'a str>,
     /// See [`crate::Channel::uses_earlier_rules`].
     pub(crate) uses_earlier_rules: bool,
+    /// See [`crate::Channel::has_job_file`].
+    pub(crate) has_job_file: bool,
 }
 
 impl<'a> DataSource<'a> {
     /// Creates a source for a job's channel.
     pub(crate) fn channel(channel: &'a str, path: &'a Path) -> Self {
-        Self { channel: Some(channel), ..Self::without_channel(path) }
+        Self { channel: Some(channel), has_job_file: true, ..Self::without_channel(path) }
     }
 
     /// Creates a source for a path that belongs to no job.
     pub(crate) fn without_channel(path: &'a Path) -> Self {
-        Self { channel: None, path, charset: None, content_type: None, uses_earlier_rules: false }
+        Self {
+            channel: None,
+            path,
+            charset: None,
+            content_type: None,
+            uses_earlier_rules: false,
+            has_job_file: false,
+        }
     }
 
     /// Takes the encoding of text from a content type such as `text/plain; charset=cp1252`.

@@ -18,6 +18,9 @@ pub(crate) fn is_table(path: &Path) -> bool {
     has_extension(path, &["csv", "tsv", "tab", "jsonl", "ndjson", "parquet", "pq"])
 }
 
+/// Does not mention images, because `cluster data check` tries any table as images first.
+pub(super) const NO_ROWS_MESSAGE: &str = "holds no rows: expected a table with one sample per row";
+
 /// A table's format, detected from its first bytes.
 enum TableFormat {
     Text,
@@ -70,7 +73,7 @@ pub(crate) fn read(
 
     let Some(store) = rows.finish(findings) else {
         return match encoded_images.is_empty() {
-            true => Err(source.malformed("holds no image")),
+            true => Err(source.malformed(NO_ROWS_MESSAGE)),
             false => encoded_images::read(
                 source,
                 encoded_images,

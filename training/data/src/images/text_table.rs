@@ -180,7 +180,7 @@ impl RowParser<'_> {
     /// Reads the pixels of a row.
     fn parse_pixels(&self, cells: &[Cell<'_>], values: &mut Vec<f32>) -> Result<(), String> {
         if !self.part.has_expected_width(cells) {
-            return Err(format!("{} cells, expected {}", cells.len(), self.part.width));
+            return Err(table_reader::describe_wrong_width(cells.len(), self.part.width));
         }
 
         values.clear();
@@ -225,7 +225,7 @@ impl RowParser<'_> {
 mod tests {
     use crate::dataset::Dataset;
     use crate::testing::TestFolder;
-    use crate::{ImageDataset, ImageGeometry};
+    use crate::{Channel, ImageDataset, ImageGeometry, check_channels};
 
     fn open_csv(
         text: &str,
@@ -265,8 +265,9 @@ mod tests {
         let training = open_csv("0,1,2,3,4\n1,1,2,3,4\n", None).expect("reads");
         let expected_geometry = Some(training.geometry());
         for (text, expected_geometry, message) in [
-            ("", None, "holds no image"),
-            ("p0,label\n", None, "holds no image"),
+            ("", None, "holds no rows: expected a table"),
+            ("p0,label\n", None, "holds no rows: expected a table"),
+            ("0,1\n1,2\n0,3,4\n1,5\n", None, "line 3: 3 cells, expected 2 (a value that contains"),
             ("0,1,2,3,4\n\n1,2,3,4\n", None, "line 3: 4 cells, expected 5"),
             ("0,1,2,3,4\n1,2,x3,4,5\n", None, "line 2: column 3: `x3` is not a number"),
             ("0,1,2,3,4\n1,2,,4,5\n", None, "line 2: column 3: `` is not a number"),
@@ -305,6 +306,18 @@ mod tests {
         ] {
             let error = open_csv(text, expected_geometry).expect_err(text);
             assert!(error.contains(message), "{text:?}: found `{error}`, expected `{message}`");
+        }
+    }
+
+    #[test]
+    fn a_table_without_a_job_file_names_the_option_that_skips_rows() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let path = folder.path().join("a.csv");
+        std::fs::write(&path, "0,1\n1,2\n0,3,4\n1,5\n").expect("writes");
+        for (has_job_file, advice) in [(true, "allow_skipped = true"), (false, "--allow-skipped")] {
+            let channel = Channel { has_job_file, ..Channel::new("train", &path) };
+            let error = check_channels(&[channel]).expect_err("an extra cell").to_string();
+            assert!(error.contains(advice), "{error}");
         }
     }
 

@@ -602,7 +602,7 @@ impl<'a> BlockParser<'a> {
             }
 
             if column < min_cells || has_extra_cells {
-                chunk.override_row_error(format!("{column} cells, expected {width}"));
+                chunk.override_row_error(table_reader::describe_wrong_width(column, width));
             }
             chunk.finish_row(line);
             line = line + 1 + std::mem::take(&mut cells.line_breaks);

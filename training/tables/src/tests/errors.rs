@@ -25,7 +25,7 @@ fn invalid_data_gives_specific_errors() {
         ("cat,Bern\ndog,Bonn\nowl,Rome\n", CLASSES, "a record, add `; header=absent`"),
         ("cat,Bern\ndog,Bonn\nowl,Rome\n", TargetKind::None, "add `; header=present` or"),
         ("0,5\n\n,6\n", CLASSES, "line 3: the label is missing"),
-        ("0,5\n1,6\n1,2,3\n", CLASSES, "line 3: 3 cells, expected 2"),
+        ("0,5\n1,6\n1,2,3\n", CLASSES, "line 3: 3 cells, expected 2 (a value that contains"),
         ("0,5\n1,inf\n0,6\n", CLASSES, "line 2: column `_c1` has `inf`"),
         ("0,5\n1,1e39\n", CLASSES, "too large for a 32-bit number"),
         (
