@@ -29,6 +29,9 @@ template <char letter, class T, class Value> STANDIN_INLINE void output(T& to, V
 // As with ptxas, only a call that remains in a kernel is an error.
 __attribute__((error("the target lacks this instruction"))) void missing();
 
+// For instructions that order work which the mock never overlaps.
+STANDIN_INLINE void nothing(int) {}
+
 STANDIN_INLINE void mma(int line, float& d0, float& d1, float& d2, float& d3, unsigned a0, unsigned a1, unsigned a2, unsigned a3,
                         unsigned b0, unsigned b1, float c0, float c1, float c2, float c3) {
 #ifdef __SANITIZE_THREAD__

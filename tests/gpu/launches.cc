@@ -102,9 +102,9 @@ EXPORT CUresult cuModuleGetFunction(CUfunction* function, CUmodule file, const c
     return CUDA_SUCCESS;
 }
 
-EXPORT CUresult cuLaunchKernel(CUfunction function, unsigned x, unsigned y, unsigned z, unsigned threads, unsigned threads_y,
-                               unsigned threads_z, unsigned shared_bytes, CUstream stream, void** arguments, void** extra) {
-    Call call("cuLaunchKernel", stream);
+EXPORT CUresult cuLaunchKernelEx(const CUlaunchConfig* config, CUfunction function, void** arguments, void** extra) {
+    const auto [x, y, z, threads, threads_y, threads_z, shared_bytes, stream, attributes, attribute_count] = *config;
+    Call call("cuLaunchKernelEx", stream);
     if (call.error) return call.error;
     if (!functions.count(function) || function->file->gpu != call.gpu)
         return call.refuse(CUDA_ERROR_INVALID_HANDLE, "the kernel is not of this context");
@@ -113,6 +113,10 @@ EXPORT CUresult cuLaunchKernel(CUfunction function, unsigned x, unsigned y, unsi
         return call.refuse(CUDA_ERROR_INVALID_VALUE, text("a GPU cannot run %u x %u x %u blocks of %u threads", x, y, z, threads));
     if (threads_y != 1 || threads_z != 1 || shared_bytes || extra)
         return call.refuse(CUDA_ERROR_NOT_SUPPORTED, "threads along y or z, dynamic shared memory and `extra` are not imitated");
+    // A kernel that may overlap with the previous one still runs after it.
+    for (unsigned index = 0; index < attribute_count; index++)
+        if (attributes[index].id != CU_LAUNCH_ATTRIBUTE_PROGRAMMATIC_STREAM_SERIALIZATION || architecture() < 90)
+            return call.refuse(CUDA_ERROR_NOT_SUPPORTED, "the only attribute is programmatic stream serialization, which needs sm_90");
 
     const Entry& entry = *function->entry;
     if (threads > entry.most_threads)

@@ -78,6 +78,19 @@ STANDIN_ENUM(CUdevice_attribute,
 STANDIN_ENUM(CUmemPool_attribute, C(CU_MEMPOOL_ATTR_RELEASE_THRESHOLD, 4))
 STANDIN_ENUM(CUstream_flags, C(CU_STREAM_NON_BLOCKING, 1))
 STANDIN_ENUM(CUevent_flags, C(CU_EVENT_BLOCKING_SYNC, 1) C(CU_EVENT_DISABLE_TIMING, 2))
+STANDIN_ENUM(CUlaunchAttributeID, C(CU_LAUNCH_ATTRIBUTE_PROGRAMMATIC_STREAM_SERIALIZATION, 6))
+#ifndef REAL_HEADERS
+struct CUlaunchAttribute {
+    CUlaunchAttributeID id;
+    alignas(8) char value[64];
+};
+struct CUlaunchConfig {
+    unsigned gridDimX, gridDimY, gridDimZ, blockDimX, blockDimY, blockDimZ, sharedMemBytes;
+    CUstream hStream;
+    CUlaunchAttribute* attrs;
+    unsigned numAttrs;
+};
+#endif
 
 STANDIN_ENUM(nvrtcResult,
     C(NVRTC_SUCCESS, 0)

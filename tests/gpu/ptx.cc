@@ -22,6 +22,8 @@ static std::vector<Instruction> instructions() {
         {"cp.async.commit_group", "", 80, "commit_group"},
         {"cp.async.wait_group", "n", 80, "wait_group"},
         {"cp.async.wait_all", "", 80, "wait_all"},
+        {"griddepcontrol.launch_dependents", "", 90, "nothing"},
+        {"griddepcontrol.wait", "", 90, "nothing"},
         {"cvt.rn.bf16x2.f32", "r,f,f", 80, "bf16x2_of"},
         {"cvt.rn.bf16.f32", "h,f", 80, "bf16_of"},
         {"cvt.rn.satfinite.e4m3x2.f32", "h,f,f", 89, "fp8x2_of", "3"},

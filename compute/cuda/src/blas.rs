@@ -107,6 +107,11 @@ impl<T: Element> Matrix<T> {
         if self.is_transposed { [self.columns, rows] } else { [rows, self.columns] }
     }
 
+    /// Returns the elements as they are stored, before any transposition.
+    pub fn values(&self) -> &Buffer<T> {
+        &self.values
+    }
+
     /// Returns the GPU that holds the matrix.
     pub fn gpu(&self) -> Gpu {
         self.values.gpu()

@@ -71,7 +71,7 @@ functions!(Driver of cu {
     cuEventDestroy_v2(CUevent);
     cuModuleLoadData(*mut CUmodule, *const c_void);
     cuModuleGetFunction(*mut CUfunction, CUmodule, *const c_char);
-    cuLaunchKernel(CUfunction, c_uint, c_uint, c_uint, c_uint, c_uint, c_uint, c_uint, CUstream, *mut *mut c_void, *mut *mut c_void);
+    cuLaunchKernelEx(*const cu::CUlaunchConfig, CUfunction, *mut *mut c_void, *mut *mut c_void);
 });
 
 /// The signature of `cuGetErrorName` and `cuGetErrorString`. Both accept any status code, which

@@ -7,6 +7,8 @@ use std::panic::resume_unwind;
 use std::ptr::null_mut;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use cudarc::driver::sys as cu;
+
 use crate::buffer::{Buffer, Element};
 use crate::error::{Error, unwrap_or_raise};
 use crate::functions::RawHandle;
@@ -14,6 +16,9 @@ use crate::gpu::{Gpu, LoadedKernel, LoadedModules, driver};
 use crate::source::Source;
 use crate::stream::Stream;
 use crate::trace::Work;
+
+/// The first architecture on which a kernel can start before the previous one has ended.
+const HOPPER: u32 = 90;
 
 /// Embeds a kernel file, relative to the calling file, as a [`Source`]. The optional second
 /// argument, `float` or `bf16`, defines the file's `real` type, and the third defines `PACK`.
@@ -202,6 +207,20 @@ impl Gpu {
     pub fn launch(self, source: &Source, name: &str, grid: Grid, arguments: &[&dyn Argument]) {
         self.compute_stream().launch(source, name, grid, arguments);
     }
+
+    /// Like [`Gpu::launch`], but from sm_90 on the kernel may start while earlier ones still run
+    /// (programmatic dependent launch). It must call the prelude's `wait_for_earlier_kernels`, and
+    /// until then write nothing and read nothing that they write.
+    pub fn launch_overlapping(
+        self,
+        source: &Source,
+        name: &str,
+        grid: Grid,
+        arguments: &[&dyn Argument],
+    ) {
+        let overlaps = self.properties().architecture >= HOPPER;
+        self.compute_stream().enqueue_kernel(source, name, grid, arguments, overlaps);
+    }
 }
 
 impl Stream {
@@ -211,6 +230,17 @@ impl Stream {
     /// # Panics
     /// If the file has no such kernel.
     pub fn launch(self, source: &Source, name: &str, grid: Grid, arguments: &[&dyn Argument]) {
+        self.enqueue_kernel(source, name, grid, arguments, false);
+    }
+
+    fn enqueue_kernel(
+        self,
+        source: &Source,
+        name: &str,
+        grid: Grid,
+        arguments: &[&dyn Argument],
+        overlaps: bool,
+    ) {
         if grid.blocks.contains(&0) {
             return;
         }
@@ -240,7 +270,6 @@ impl Stream {
         let [x, y, z] = grid.blocks.map(|blocks| u32::try_from(blocks).unwrap_or(u32::MAX));
         let libraries = self.gpu.libraries();
         let function = function.0;
-        let stream = self.handle.0;
         drop(modules);
 
         unwrap_or_raise(self.gpu.enter());
@@ -248,24 +277,28 @@ impl Stream {
             let bytes = arguments.iter().map(|argument| argument.traffic() as u64).sum();
             Work { name: name.into(), bytes, flops: 0 }
         };
+        let mut overlap = cu::CUlaunchAttribute {
+            id: cu::CUlaunchAttributeID::CU_LAUNCH_ATTRIBUTE_PROGRAMMATIC_STREAM_SERIALIZATION,
+            pad: [0; 4],
+            value: cu::CUlaunchAttributeValue { programmaticStreamSerializationAllowed: 1 },
+        };
+        let config = cu::CUlaunchConfig {
+            gridDimX: x,
+            gridDimY: y,
+            gridDimZ: z,
+            blockDimX: grid.threads as u32,
+            blockDimY: 1,
+            blockDimZ: 1,
+            sharedMemBytes: 0,
+            hStream: self.handle.0,
+            attrs: if overlaps { &raw mut overlap } else { null_mut() },
+            numAttrs: overlaps.into(),
+        };
         // SAFETY: there is one value of the right type for each parameter, as checked above. The
-        // driver copies the values.
+        // driver copies the values and the configuration.
         let enqueue = || unsafe {
-            let launch = libraries.driver.cuLaunchKernel;
-            launch(
-                function,
-                x,
-                y,
-                z,
-                // The block size along x, y and z, then the bytes of dynamic shared memory.
-                grid.threads as u32,
-                1,
-                1,
-                0,
-                stream,
-                pointers.as_mut_ptr(),
-                null_mut(),
-            )
+            let launch = libraries.driver.cuLaunchKernelEx;
+            launch(&raw const config, function, pointers.as_mut_ptr(), null_mut())
         };
         unwrap_or_raise(libraries.check(name, self.traced(describe, enqueue)));
     }

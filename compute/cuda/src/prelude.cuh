@@ -31,6 +31,21 @@ INLINE float infinity() { return __uint_as_float(0x7f800000); }
 #define EACH(i, n) \
     for (i64 i = (i64)blockIdx.x * blockDim.x + threadIdx.x; i < (n); i += (i64)gridDim.x * blockDim.x)
 
+// For `Gpu::launch_overlapping`. Once all blocks have called this, the next kernel may start if it was launched that way.
+INLINE void let_next_kernel_start() {
+#if __CUDA_ARCH__ >= 900
+    asm volatile("griddepcontrol.launch_dependents;");
+#endif
+}
+
+// Returns when the earlier kernels have ended. A pointer to their results must not be `const` and `__restrict__`, or the
+// compiler may move its loads before this call.
+INLINE void wait_for_earlier_kernels() {
+#if __CUDA_ARCH__ >= 900
+    asm volatile("griddepcontrol.wait;" : : : "memory");
+#endif
+}
+
 struct Sum {
     template <class T> __device__ T operator()(T a, T b) const { return a + b; }
 };

@@ -137,12 +137,12 @@ impl Attention {
 
         if self.is_fast {
             for ((name, threads, _), tiles) in FAST_KERNELS.into_iter().zip(lists) {
-                gpu.launch(source, name, Grid::new(tiles.len() / 4 * kv_heads, threads), &[
+                gpu.launch_overlapping(source, name, Grid::new(tiles.len() / 4 * kv_heads, threads), &[
                     f32_values, bf16_values, partials, queries, pages, row_positions, tiles, &layer, rows, &kv_heads, &group_size,
                 ]);
             }
             let grid = Grid { blocks: [lists[2].len() / 4, kv_heads, 1], threads: head_dim };
-            return gpu.launch(source, "paged_merge", grid, &[f32_values, bf16_values, partials, &lists[2], &group_size]);
+            return gpu.launch_overlapping(source, "paged_merge", grid, &[f32_values, bf16_values, partials, &lists[2], &group_size]);
         }
 
         let shares = plan.attention_slots / (rows * group_size);

@@ -3,6 +3,9 @@
 //! cuBLASLt does not promise that. But if no sum is split among thread blocks, its kernels for
 //! tensor cores add the same terms in the same order. So the rows are padded to one of a few
 //! counts, and each count is compared with the smallest before its first use.
+//!
+//! The fewest rows go unpadded to `thin_product.cu`, which adds in that order too, and must pass
+//! the same comparison.
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -18,7 +21,18 @@ const MIN_ROWS: usize = 128;
 /// A weight uses cuBLASLt only if this many rows give the same bits as the fewest.
 const TRIAL_ROWS: usize = 256;
 
-/// Returns the number of rows that a product reads and writes for `rows` tokens.
+pub(super) static THIN_SOURCE: Source = cuda::source!("thin_product.cu");
+/// The kernels of `thin_product.cu`, each with the most rows that it takes.
+const THIN_KERNELS: [(&str, usize); 2] = [("thin_product_2", 2), ("thin_product_8", 8)];
+/// The outputs and the threads of a block. These must match `thin_product.cu`.
+const THIN_OUTPUTS: usize = 16;
+const THIN_THREADS: usize = 96;
+
+fn find_thin_kernel(rows: usize) -> Option<&'static str> {
+    THIN_KERNELS.iter().find(|(_, max_rows)| rows <= *max_rows).map(|(name, _)| *name)
+}
+
+/// Returns the most rows that a product reads and writes for `rows` tokens.
 pub(super) fn padded_rows(rows: usize) -> usize {
     rows.next_multiple_of(MIN_ROWS)
 }
@@ -41,6 +55,7 @@ impl CublasProducts {
 
     /// Returns whether cuBLASLt suits a weight of `[inputs, outputs]`.
     pub(super) fn accepts(&self, weight: &Matrix<bf16>) -> bool {
+        weight.gpu().load(&THIN_SOURCE).unwrap_or_else(|error| error.raise());
         self.is_invariant(weight, TRIAL_ROWS, None, false)
     }
 
@@ -58,7 +73,8 @@ impl CublasProducts {
             // A count whose bits differ is replaced by smaller ones.
             let room = padded_rows(count) - first;
             let smaller = (MIN_ROWS.ilog2()..=room.ilog2()).rev().map(|power| 1 << power);
-            let mut counts = [room].into_iter().chain(smaller);
+            let unpadded = find_thin_kernel(count).map(|_| count);
+            let mut counts = unpadded.into_iter().chain([room]).chain(smaller);
             let rows = counts.find(|rows| self.is_invariant(weight, *rows, bias, accumulate));
 
             let end = first + rows.unwrap_or(MIN_ROWS);
@@ -117,8 +133,51 @@ fn product(
     accumulate: bool,
 ) {
     let [inputs, outputs] = weight.shape();
+    let rows = x.len() / inputs;
+    if let Some(name) = find_thin_kernel(rows) {
+        let grid = Grid::new(outputs.div_ceil(THIN_OUTPUTS), THIN_THREADS);
+        #[rustfmt::skip]
+        out.gpu().launch_overlapping(&THIN_SOURCE, name, grid, &[
+            out, &x, weight.values(), &bias.cloned(), &rows, &inputs, &outputs, &accumulate,
+        ]);
+        return;
+    }
+
     let epilogue = Epilogue { addend: accumulate.then(|| out.clone()), bias: bias.cloned() };
     let factors = [&Matrix::new(x, inputs), weight];
     let matrix = Matrix::new(out.clone(), outputs);
     out.gpu().matmul_summing(factors, &matrix, epilogue, Summation::Unsplit);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::random_model::DeterministicRng;
+
+    #[test]
+    fn thin_kernels_give_the_bits_of_cublas() {
+        let gpu = cuda::testing::mock_gpu();
+        let mut rng = DeterministicRng::default();
+        // The last block and the last chunk are partial, and the chunks go around the ring.
+        let [inputs, outputs] = [1568, 24];
+        let [x, weight] = [MIN_ROWS, outputs].map(|rows| {
+            let values = rng.next_floats(rows * inputs).into_iter().map(bf16::from_f32);
+            gpu.upload(&values.collect::<Vec<_>>())
+        });
+        let weight = Matrix::new(weight, inputs).transposed();
+        let bias = gpu.upload(&rng.next_floats(outputs));
+        let addend = rng.next_floats(MIN_ROWS * outputs);
+
+        for (bias, accumulate) in [(None, false), (Some(&bias), true)] {
+            let multiply = |rows: usize| {
+                let out = gpu.upload(&addend[..rows * outputs]);
+                product(x.view(0..rows * inputs), &weight, &out, bias, accumulate);
+                out.cast::<u32>().read()
+            };
+            let expected = multiply(MIN_ROWS);
+            for rows in [1, 2, 3, 8] {
+                assert_eq!(multiply(rows), expected[..rows * outputs], "{rows} rows");
+            }
+        }
+    }
 }

@@ -2,7 +2,7 @@
 //
 // In a page, a head has its keys, then its values, with its features padded to a multiple of 8. Both are in vectors of 8:
 // a key's are 8 features of a token, and a value's are 8 tokens of a feature. `places` has two numbers for each row:
-// where the pages of its sequence begin among `pages`, and its position.
+// where the pages of its sequence begin among `pages`, and its position. Both are uploaded before a step's first kernel.
 
 // Without the number of blocks, the compiler spills registers to fit more of them.
 #undef KERNEL
@@ -74,8 +74,12 @@ KERNEL serve_position(float* state, float* angles, const float* __restrict__ tab
 }
 
 // A block for each row, or for each of those that are `chosen`.
-KERNEL serve_norm(float* __restrict__ out, bf16* __restrict__ near, const float* __restrict__ state, const unsigned* chosen,
+KERNEL serve_norm(float* __restrict__ out, bf16* __restrict__ near, const float* state, const unsigned* chosen,
                   const float* __restrict__ weight, const float* __restrict__ bias, float epsilon, int width) {
+    let_next_kernel_start();
+    wait_for_earlier_kernels();
+    // The weight arrives while the squares are summed.
+    for (int i = 8 * threadIdx.x; i < width; i += 8 * blockDim.x) prefetch(weight + i);
     const Normed<false> row(state + (i64)(chosen ? chosen[blockIdx.x] : blockIdx.x) * width, weight, bias, epsilon, width);
     auto load = [&](int turn) { return row[threadIdx.x + turn * blockDim.x]; };
     in_batches<4>(0, (width - threadIdx.x + blockDim.x - 1) / blockDim.x, load, [&](int turn, float y) {
@@ -85,20 +89,22 @@ KERNEL serve_norm(float* __restrict__ out, bf16* __restrict__ near, const float*
 
 // A warp for each row and each head of `packed`. Keys and values go to their page. `queries` gets those of each head of
 // keys together, row by row.
-KERNEL serve_remember(float* __restrict__ queries, const float* __restrict__ packed, const u64* pages, const unsigned* places,
-                      const float* __restrict__ angles, const float* query_weight, const float* query_bias, float query_epsilon,
+KERNEL serve_remember(float* __restrict__ queries, const float* packed, const u64* pages, const unsigned* places,
+                      const float* angles, const float* query_weight, const float* query_bias, float query_epsilon,
                       const float* key_weight, const float* key_bias, float key_epsilon, int layer, int keys, int group, int size) {
     const int row = blockIdx.x, heads = keys * (group + 2), head = (blockIdx.y * blockDim.x + threadIdx.x) / 32, lane = threadIdx.x % 32;
+    let_next_kernel_start();
     if (head >= heads) return;
     const int key = head - keys * group, half = size / 2;
     const bool is_query = key < 0, is_value = key >= keys;
-    const Normed<true> x(packed + ((i64)row * heads + head) * size, is_query ? query_weight : is_value ? nullptr : key_weight,
-                         is_query ? query_bias : key_bias, is_query ? query_epsilon : key_epsilon, size);
     const unsigned position = places[2 * row + 1], slot = position % PAGE;
     real* cached = is_query ? nullptr : (real*)in_page(pages[places[2 * row] + position / PAGE], layer * keys + key % keys, size);
     if (is_query) queries += (((i64)(head / group) * gridDim.x + row) * group + head % group) * padded(size);
     const float query_scale = 1 / sqrtf((float)size);
 
+    wait_for_earlier_kernels();
+    const Normed<true> x(packed + ((i64)row * heads + head) * size, is_query ? query_weight : is_value ? nullptr : key_weight,
+                         is_query ? query_bias : key_bias, is_query ? query_epsilon : key_epsilon, size);
     auto load = [&](int turn) {
         const int i = 32 * turn + lane;
         if (i >= size || !angles || is_value) return i < size ? x[i] : 0.0f;
@@ -228,7 +234,9 @@ KERNEL serve_merge(float* __restrict__ out, bf16* __restrict__ near, const float
 }
 
 // GELU, or SwiGLU if it `is_gated`. A row of blocks for each row, and four columns for each thread.
-KERNEL serve_activate(float* __restrict__ out, bf16* __restrict__ near, const float* __restrict__ raised, int is_gated, int width) {
+KERNEL serve_activate(float* __restrict__ out, bf16* __restrict__ near, const float* raised, int is_gated, int width) {
+    let_next_kernel_start();
+    wait_for_earlier_kernels();
     const int first = blockIdx.y * 4 * blockDim.x + threadIdx.x, threads = blockDim.x;
     raised += (i64)blockIdx.x * width * (1 + is_gated) + first;
     auto load = [&](int turn) { return make_float2(raised[turn * threads], is_gated ? raised[turn * threads + width] : 1.0f); };

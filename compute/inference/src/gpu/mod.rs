@@ -15,5 +15,5 @@ pub use check::{CHECKED_FORMATS, FormatCheckError, check_format};
 /// Returns all kernel source files.
 pub fn sources() -> impl Iterator<Item = &'static cuda::Source> {
     let sources = network::SOURCES.iter().chain(&product::SOURCES);
-    sources.chain(&attention::FAST_SOURCES).chain([&sampling::SOURCE])
+    sources.chain(&attention::FAST_SOURCES).chain([&cublas::THIN_SOURCE, &sampling::SOURCE])
 }

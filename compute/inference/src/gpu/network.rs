@@ -323,7 +323,7 @@ impl GpuNetwork {
     fn normalise(&self, norm: &GpuNorm, hidden_state: &Buffer, selected_rows: Option<Buffer<u32>>, out: &ActivationRows) {
         let width = self.lm_head.inputs;
         let grid = Grid::new(out.count, width.div_ceil(4).next_multiple_of(32).min(512));
-        self.gpu.launch(self.source, "serve_norm", grid, &[
+        self.gpu.launch_overlapping(self.source, "serve_norm", grid, &[
             &out.f32_values, &out.bf16_values, hidden_state, &selected_rows, &norm.weight, &norm.bias, &norm.epsilon, &width,
         ]);
     }
@@ -335,7 +335,7 @@ impl GpuNetwork {
         let HeadLayout { query_heads, kv_heads, head_dim } = self.attention.heads;
         let [query_norm, key_norm] = &self.layers[layer].head_norms;
         let grid = Grid { blocks: [plan.rows, (query_heads + 2 * kv_heads).div_ceil(WARPS), 1], threads: 32 * WARPS };
-        self.gpu.launch(self.source, "serve_remember", grid, &[
+        self.gpu.launch_overlapping(self.source, "serve_remember", grid, &[
             &scratch.queries, &scratch.outputs, &plan.pages, &plan.row_positions, &scratch.angles,
             &query_norm.weight, &query_norm.bias, &query_norm.epsilon, &key_norm.weight, &key_norm.bias, &key_norm.epsilon,
             &layer, &kv_heads, &(query_heads / kv_heads), &head_dim,
@@ -346,6 +346,6 @@ impl GpuNetwork {
         let is_gated = self.activation == Activation::SwiGlu;
         let threads = width.div_ceil(4).next_multiple_of(32).min(256);
         let grid = Grid { blocks: [inputs.count, width.div_ceil(4 * threads), 1], threads };
-        self.gpu.launch(self.source, "serve_activate", grid, &[&inputs.f32_values, &inputs.bf16_values, outputs, &is_gated, &width]);
+        self.gpu.launch_overlapping(self.source, "serve_activate", grid, &[&inputs.f32_values, &inputs.bf16_values, outputs, &is_gated, &width]);
     }
 }

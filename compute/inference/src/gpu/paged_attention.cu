@@ -39,12 +39,16 @@ INLINE void attend(float* out, bf16* near, float* partial, const float* queries,
     constexpr int STEP = 2 * PAGE, STAGES = 3, UNITS = 2 * PAGE * SIZE / 8;
     __shared__ __align__(128) uint4 ring[STAGES][2][UNITS];
     const int head = blockIdx.x % heads, warp = threadIdx.x / 32, lane = threadIdx.x % 32, t = lane % 4;
+    let_next_kernel_start();
     tiles += blockIdx.x / heads * 4;
     const int first = tiles[0], count = tiles[1], begin = tiles[2] * SPAN;
     const unsigned slot = tiles[3];
     auto keys_of = [&](int query) { return (int)places[(first + min(query, count - 1)) / group * 2 + 1] + 1; };
     const int end = slot == WHOLE ? keys_of(count) : min(begin + SPAN, keys_of(count));
     pages += places[first / group * 2];
+    const int own = 16 * warp + lane / 4, seen[2] = {keys_of(own), keys_of(own + 8)};
+    const int seen_by_all = keys_of(16 * warp), seen_by_any = 16 * warp < count ? keys_of(16 * warp + 15) : 0;
+    wait_for_earlier_kernels();
 
     // Slots after the end may be unwritten, so they become zeros.
     auto fetch = [&](int key, int stage) {
@@ -69,8 +73,6 @@ INLINE void attend(float* out, bf16* near, float* partial, const float* queries,
     };
     for (int stage = 0; stage < STAGES - 1; stage++) fetch(begin + stage * STEP, stage);
 
-    const int own = 16 * warp + lane / 4, seen[2] = {keys_of(own), keys_of(own + 8)};
-    const int seen_by_all = keys_of(16 * warp), seen_by_any = 16 * warp < count ? keys_of(16 * warp + 15) : 0;
     unsigned query[SIZE / 16][4];
 #pragma unroll
     for (int i = 0; i < SIZE / 4; i++) {
@@ -171,20 +173,22 @@ INLINE void attend(float* out, bf16* near, float* partial, const float* queries,
 }
 
 // For tiles of up to 16 queries, which wait for memory: a second warp helps to copy. `out` may be null.
-KERNEL paged_attend_few(float* out, bf16* near, float* partial, const float* __restrict__ queries, const u64* __restrict__ pages,
+KERNEL paged_attend_few(float* out, bf16* near, float* partial, const float* queries, const u64* __restrict__ pages,
                         const unsigned* __restrict__ places, const unsigned* __restrict__ tiles, int layer, int rows, int heads, int group) {
     attend<64>(out, near, partial, queries, pages, places, tiles, layer, rows, heads, group);
 }
 
 // For tiles of up to 128 queries.
-KERNEL paged_attend_many(float* out, bf16* near, float* partial, const float* __restrict__ queries, const u64* __restrict__ pages,
+KERNEL paged_attend_many(float* out, bf16* near, float* partial, const float* queries, const u64* __restrict__ pages,
                          const unsigned* __restrict__ places, const unsigned* __restrict__ tiles, int layer, int rows, int heads, int group) {
     attend<256>(out, near, partial, queries, pages, places, tiles, layer, rows, heads, group);
 }
 
 // A block of SIZE threads for each query (along x) and head of keys (along y). `merges` has four numbers for a query: its
 // index, its first slot, the distance between its slots, and their number.
-KERNEL paged_merge(float* __restrict__ out, bf16* __restrict__ near, const float* __restrict__ partial, const unsigned* __restrict__ merges, int group) {
+KERNEL paged_merge(float* __restrict__ out, bf16* __restrict__ near, const float* partial, const unsigned* __restrict__ merges, int group) {
+    let_next_kernel_start();
+    wait_for_earlier_kernels();
     merges += 4 * blockIdx.x;
     Softmax whole = {NO_SCORE, 0};
     float result = 0;
