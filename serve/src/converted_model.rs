@@ -198,6 +198,7 @@ mod tests {
             has_tied_embeddings: false,
             sequence_length: 32_768,
             adapter_params_per_layer: 0,
+            frozen_format: None,
         };
         for (gpus, expected) in [
             (4, None),

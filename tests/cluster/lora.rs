@@ -13,7 +13,7 @@ use crate::common::{
     repo_path, run, submit_local, weights_digest,
 };
 use crate::gpu::TinyModel::{self, Gpt, Llama};
-use crate::gpu::{assert_near, losses};
+use crate::gpu::{assert_near, losses, read_traces};
 
 /// Trains a tiny model in `folder`. Returns the model's folder and the `model.from` override that
 /// starts from it.
@@ -134,6 +134,156 @@ fn an_adapter_survives_a_lost_rank_and_a_stop() {
     let resumed_run =
         crate::common::spawn_cli(&folder.join("cluster"), &resume).finish().expect_code(0);
     assert_eq!(weights_digest(&resumed_run), weights_digest(&expected.expect_code(0)));
+}
+
+/// Sizes at which both tensor-parallel ranks have whole blocks of quantised weights.
+const QUANTISABLE_SIZES: &str = "hyperparameters.width=64 hyperparameters.mlp_width=64";
+
+/// Runs a tiny job with the settings in `mesh`, which is written as for [`lora_overrides`].
+fn run_plain_job(model: TinyModel, folder: &Path, mesh: &str) -> CommandOutput {
+    let overrides = crate::gpu::meshes::mesh_overrides(mesh);
+    let overrides: Vec<&str> = overrides.iter().map(String::as_str).collect();
+    run(&mut model.on_cpu(folder, &overrides))
+}
+
+/// Trains a model with the settings in `sizes`, and returns the override that starts from it.
+fn train_sized_base(model: TinyModel, folder: &Path, sizes: &str) -> String {
+    let output = run_plain_job(model, folder, &format!("1 {sizes}")).expect_code(0);
+    format!("model.from={}", model_folder(&output).display())
+}
+
+#[test]
+fn qlora_trains_the_same_adapter_on_any_mesh() {
+    // Llama has tied embeddings, and GPT's matrices here do not all have an adapter.
+    for (model, format) in [
+        (Llama, "hyperparameters.frozen_weights=int4"),
+        (Gpt, "hyperparameters.frozen_weights=int8 hyperparameters.lora_targets=c_fc"),
+    ] {
+        let folder = &*new_scratch_dir();
+        let base_override = train_sized_base(model, &folder.join("base"), QUANTISABLE_SIZES);
+        let train = |mesh: &str| {
+            let settings = format!("{mesh} {QUANTISABLE_SIZES} {format}");
+            let folder = folder.join(mesh.replace(' ', "_"));
+            start_job(model, &folder, &base_override, &settings).finish().expect_code(0)
+        };
+
+        let expected = train("1");
+        assert_eq!(weights_digest(&train("4 pipeline=2 zero=3")), weights_digest(&expected));
+        for mesh in ["2 tensor=2", "2 tensor=2 recompute=full resources.device=cuda"] {
+            let output = train(mesh);
+            assert_near(&losses(&output), &losses(&expected), 1e-4, &format!("{model:?} {mesh}"));
+            assert!(!output.stdout.contains("on the CPU"), "{output:?}");
+        }
+
+        let [whole, sharded] = ["1", "3 zero=3"]
+            .map(|mesh| train(&format!("{mesh} resources.device=cuda resources.precision=bf16")));
+        assert_near(&losses(&whole), &losses(&expected), 3e-2, &format!("{model:?}"));
+        assert_eq!(weights_digest(&sharded), weights_digest(&whole), "{model:?}");
+    }
+}
+
+#[test]
+fn qlora_trains_on_the_weights_that_a_quantised_import_serves() {
+    let folder = &*new_scratch_dir();
+    let dir = folder.join("cluster");
+    let sizes = format!("{QUANTISABLE_SIZES} hyperparameters.tied=false");
+    train_sized_base(Llama, folder, &sizes);
+    let exported = folder.join("exported");
+    let exported = path_str(&exported);
+    invoke_cli(&dir, &["export", "tiny", "--format", "safetensors", "-o", exported]).expect_code(0);
+    for weights in ["f32", "int4"] {
+        invoke_cli(&dir, &["import", exported, "--name", weights, "--weights", weights])
+            .expect_code(0);
+    }
+
+    let train = |base: &str, held: &str| {
+        let job = format!(
+            "1 {sizes} model.from={base} hyperparameters.frozen_weights={held} \
+             hyperparameters.lora_rank=2 hyperparameters.unlearnable_data=allow"
+        );
+        let mut overrides = crate::gpu::meshes::mesh_overrides(&job);
+        overrides.push(format!("name={base}-as-{held}"));
+        let overrides: Vec<&str> = overrides.iter().map(String::as_str).collect();
+        losses(&run(&mut Llama.on_cpu(folder, &overrides)).expect_code(0))
+    };
+    let expected = train("int4", "float");
+    assert_eq!(train("int4", "int4"), expected, "quantising again changes nothing");
+    assert_eq!(train("f32", "int4"), expected);
+    assert_ne!(train("f32", "float"), expected);
+
+    let predict = |model: &str| {
+        let args = ["predict", model, "--text", "let", "--max-tokens", "5", "--temperature", "0"];
+        invoke_cli_json(&dir, &args).expect_code(0).last_json()
+    };
+    assert_eq!(predict("int4-as-int4"), predict("int4-as-float"));
+    let merged = folder.join("merged");
+    let export = ["export", "f32-as-int4", "--format", "safetensors", "-o", path_str(&merged)];
+    invoke_cli(&dir, &export).expect_code(0);
+}
+
+#[test]
+fn qlora_resumes_with_the_same_bits() {
+    let folder = &*new_scratch_dir();
+    let base_override = train_sized_base(Llama, &folder.join("base"), QUANTISABLE_SIZES);
+    let job = format!("{QUANTISABLE_SIZES} hyperparameters.frozen_weights=int4 stop.max_steps=100");
+    let expected =
+        start_job(Llama, &folder.join("one"), &base_override, &format!("1 {job}")).finish();
+
+    let mut process = start_job(Llama, folder, &base_override, &format!("2 pipeline=2 {job}"));
+    process.wait_for_step(5);
+    process.signal(Signal::SIGINT);
+    assert_eq!(process.finish().last_json()["state"], "stopped");
+
+    let resume = ["resume", "tiny", "--local", "--set", "parallel.pipeline=1"];
+    let resumed =
+        crate::common::spawn_cli(&folder.join("cluster"), &resume).finish().expect_code(0);
+    assert_eq!(weights_digest(&resumed), weights_digest(&expected.expect_code(0)));
+}
+
+#[test]
+fn qlora_holds_a_third_of_the_memory_of_bf16_on_a_gpu() {
+    const CUBLAS_WORKSPACE_BYTES: u64 = 32 << 20;
+    let folder = &*new_scratch_dir();
+    let sizes = "hyperparameters.layers=8 hyperparameters.width=256 hyperparameters.mlp_width=768 \
+                 hyperparameters.validation_fraction=0.05 stop.max_steps=1";
+    let base_override = train_sized_base(Llama, &folder.join("base"), sizes);
+
+    let [bf16, int4] = ["float", "int4"].map(|held| {
+        let folder = folder.join(held);
+        let job = format!(
+            "1 {sizes} hyperparameters.frozen_weights={held} hyperparameters.lora_targets=v_proj \
+             batch.global=1 batch.lanes=1 recompute=full resources.device=cuda resources.precision=bf16"
+        );
+        start_job(Llama, &folder, &base_override, &job).finish().expect_code(0);
+
+        // The worker's self-test has a trace too, but only the rank initialises an adapter.
+        let mut traces = read_traces(&folder).into_iter();
+        let calls = traces.find(|calls| calls.iter().any(|call| call.name == "sample_values"));
+        let calls = calls.expect("a rank");
+        let held_bytes = calls.iter().rfind(|call| call.name == "adamw").expect("a step").live_bytes;
+        held_bytes - CUBLAS_WORKSPACE_BYTES
+    });
+    assert!(100 * int4 < 35 * bf16, "{int4} and {bf16} bytes");
+}
+
+#[test]
+fn qlora_refuses_sizes_that_split_blocks() {
+    let folder = &*new_scratch_dir();
+    let int4 = "hyperparameters.frozen_weights=int4";
+    let qlora = format!("{int4} hyperparameters.lora_rank=2");
+    let narrow = "hyperparameters.width=32 hyperparameters.mlp_width=64";
+    let base_override = train_sized_base(Llama, &folder.join("base"), narrow);
+    for (job, message) in [
+        (format!("1 {int4}"), "frozen_weights is set, but lora_rank = 0"),
+        (format!("1 {qlora}"), "width = 16, but quantised frozen_weights need a multiple of 32"),
+        (
+            format!("2 tensor=2 {base_override} {narrow} {qlora}"),
+            "head_size = 32 into multiples of 32",
+        ),
+    ] {
+        let output = run_plain_job(Llama, folder, &job).expect_code(2);
+        assert!(output.stderr.contains(message), "{message}: {output:?}");
+    }
 }
 
 #[test]

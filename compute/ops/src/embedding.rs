@@ -8,6 +8,7 @@ use burn::tensor::{Int, Tensor};
 use crate::fused::{FusedOp, apply_op, as_slice, from_vec, op_input};
 use crate::gpu;
 use crate::hook::leave_tensor_parallel;
+use crate::quantised::StoredMatrix;
 use crate::sequences::Sequences;
 use crate::sum::add;
 use crate::tensor::class_ids;
@@ -22,17 +23,18 @@ use crate::vectorized;
 /// one row per position. The result is `[batch · sequence, width]`.
 pub fn embedding(
     tokens: Tensor<2, Int>,
-    table: Tensor<1>,
+    table: impl Into<StoredMatrix>,
     positions: Option<(Tensor<1>, &Sequences)>,
     width: usize,
     group: &TensorGroup,
 ) -> Tensor<2> {
     let [batch, sequence_len] = tokens.dims();
     let ids = class_ids(&tokens.reshape([batch * sequence_len]));
-    let table_rows = table.dims()[0] / width;
-    let local_rows = ids.into_iter().map(|id| group.local_index(id, table_rows));
+    let table: StoredMatrix = table.into();
+    let table_rows = table.weight_count() / width;
+    let local_rows = ids.into_iter().map(|id| group.local_index(id, table_rows)).collect();
     // Sum over the ranks. Each contributes zeros for the tokens outside its shard.
-    let rows = leave_tensor_parallel(gather_rows(table, width, local_rows), group);
+    let rows = leave_tensor_parallel(table.gather_rows(width, local_rows), group);
 
     let Some((positions, sequences)) = positions else { return rows };
     add(rows, gather_rows(positions, width, sequences.positions().map(Some)))

@@ -18,6 +18,7 @@ use crate::matmul::{Addend, Matrix, RightOperand, product};
 use crate::matrices::{lent_node, lent_values};
 use crate::mode::Mode;
 use crate::parallel::uninitialized_vec;
+use crate::quantised::{Quantisation, StoredMatrix};
 use crate::stack::Stack;
 
 /// Rows per task in `project_up`.
@@ -57,38 +58,41 @@ impl LoraPair {
 }
 
 /// Computes [`linear`] with up to three LoRA updates added before the activation. With at least one
-/// update, the weight and bias are frozen and get no gradient.
+/// update or a quantised weight, the weight and bias are frozen and get no gradient.
 ///
 /// # Panics
-/// If there are updates and several microbatches.
+/// If the weight is frozen and there are several microbatches.
 pub fn lora_linear(
     x: Tensor<2>,
-    weight: Tensor<1>,
+    weight: impl Into<StoredMatrix>,
     bias: Option<Tensor<1>>,
     activation: Activation,
     pairs: Vec<LoraPair>,
     stack: Stack,
 ) -> Tensor<2> {
-    if pairs.is_empty() {
+    let weight: StoredMatrix = weight.into();
+    let [rows, input_width] = x.dims();
+    let sizes = [rows, input_width, weight.weight_count() / input_width];
+    let StoredMatrix { values: weight, quantisation } = weight;
+    if pairs.is_empty() && quantisation.is_none() {
         return linear(x, weight, bias, activation, stack);
     }
-    assert_eq!(stack.microbatches(), 1, "a layer with adapters is not stacked");
+    assert_eq!(stack.microbatches(), 1, "a frozen layer is not stacked");
 
     let frozen_matrix = match lent_node(&weight) {
         Some(node) => FrozenMatrix::Lent(node),
-        None => FrozenMatrix::Owned(weight.clone().into()),
+        None => FrozenMatrix::Owned(weight.into()),
     };
     let bias = bias.map(FlatBuffer::from);
     let gpu = frozen_matrix.values().gpu();
-    let [rows, input_width] = x.dims();
-    let sizes = [rows, input_width, weight.dims()[0] / input_width];
 
     let updates = pairs.iter().map(|pair| pair.update.clone()).collect();
-    let layer = LoraLinear { weight: frozen_matrix, bias, activation, updates };
+    let layer = LoraLinear { weight: frozen_matrix, quantisation, bias, activation, updates };
     let factors = pairs.into_iter().flat_map(|pair| pair.factors).map(op_input);
     let inputs: Vec<OpInput> = [op_input(x)].into_iter().chain(factors).collect();
     // The inputs are `x` and two factors per update.
     match inputs.len() {
+        1 => layer.run::<1>(gpu, sizes, inputs),
         3 => layer.run::<3>(gpu, sizes, inputs),
         5 => layer.run::<5>(gpu, sizes, inputs),
         _ => layer.run::<7>(gpu, sizes, inputs),
@@ -97,14 +101,14 @@ pub fn lora_linear(
 
 /// A dense layer's frozen weight.
 #[derive(Clone, Debug)]
-pub(crate) enum FrozenMatrix {
+enum FrozenMatrix {
     Owned(FlatBuffer),
     /// In memory only while a pass runs through the layer; see `matrices.rs`.
     Lent(NodeId),
 }
 
 impl FrozenMatrix {
-    pub(crate) fn values(&self) -> FlatBuffer {
+    fn values(&self) -> FlatBuffer {
         match self {
             Self::Owned(values) => values.clone(),
             Self::Lent(node) => {
@@ -117,7 +121,8 @@ impl FrozenMatrix {
 
 #[derive(Clone, Debug)]
 pub(crate) struct LoraLinear {
-    pub weight: FrozenMatrix,
+    weight: FrozenMatrix,
+    quantisation: Option<Quantisation>,
     pub bias: Option<FlatBuffer>,
     pub activation: Activation,
     pub updates: Vec<LoraUpdate>,
@@ -132,6 +137,15 @@ pub(crate) struct LoraState {
 }
 
 impl LoraLinear {
+    /// Returns the frozen weight for one product. A quantised weight is widened each time.
+    pub(crate) fn widened_weight(&self, inputs: usize) -> FlatBuffer {
+        let stored = self.weight.values();
+        match self.quantisation {
+            Some(quantisation) => quantisation.widen(&stored, inputs),
+            None => stored,
+        }
+    }
+
     fn run<const N: usize>(
         self,
         gpu: Option<cuda::Gpu>,
@@ -191,7 +205,7 @@ impl<const N: usize> FusedOp<N> for LoraLinear {
     ) -> (FlexTensor, LoraState) {
         let [rows, inputs] = [0, 1].map(|i| tensors[0].layout().shape()[i]);
         let x = as_slice(&tensors[0]);
-        let weight = self.weight.values();
+        let weight = self.widened_weight(inputs);
         let weight = weight.read();
         let bias = self.bias.as_ref().map(FlatBuffer::read);
         let outputs = weight.len() / inputs;
@@ -231,12 +245,13 @@ impl<const N: usize> FusedOp<N> for LoraLinear {
     ) -> [Option<FlexTensor>; N] {
         let [rows, inputs] = [0, 1].map(|i| tensors[0].layout().shape()[i]);
         let x = as_slice(&tensors[0]);
-        let weight = self.weight.values();
-        let weight = weight.read();
-        let outputs = weight.len() / inputs;
+        let outputs = gradient.layout().shape()[1];
         let gradient = Matrix::dense(as_slice(&gradient), outputs);
-        let mut d_x = needs_gradient[0]
-            .then(|| product(&gradient, &Matrix::dense(&weight, outputs).transposed(), None));
+        let mut d_x = needs_gradient[0].then(|| {
+            let weight = self.widened_weight(inputs);
+            let weight = weight.read();
+            product(&gradient, &Matrix::dense(&weight, outputs).transposed(), None)
+        });
 
         let mut gradients = [const { None }; N];
         for (index, (update, low_rank)) in self.updates.iter().zip(&low_rank).enumerate() {

@@ -208,7 +208,8 @@ impl NetworkProblem {
         Ok(())
     }
 
-    /// Returns a range of a frozen parameter's shard on `device`, in f32.
+    /// Returns a range of a frozen parameter's shard on `device`: f32 values, or the words of a
+    /// quantised matrix.
     ///
     /// # Errors
     /// Fails if the base model's weights cannot be read.
@@ -219,6 +220,14 @@ impl NetworkProblem {
         range: Range<usize>,
         device: &Device,
     ) -> Result<FlatBuffer, AlgorithmError> {
+        if let Some((quantisation, base)) = entry.spec.quantisation.zip(self.base.as_ref()) {
+            let words = base.read_quantised(entry, quantisation, tensor_rank, range)?;
+            let mut words = FlatBuffer::from(words);
+            words.move_to(device);
+            self.report_load_progress();
+            return Ok(words);
+        }
+
         // The seed of 0 is unused, because frozen weights are read from the base model.
         let Some(gpu) = device.gpu() else {
             return Ok(self.initial_range(entry, 0, tensor_rank, range)?.into());

@@ -6,6 +6,7 @@
 
 mod checksums;
 mod files;
+mod quantised;
 mod reader;
 #[cfg(test)]
 mod tests;
@@ -19,6 +20,7 @@ use api_job::weight_index::{INDEX_FILE, WeightIndex};
 use cuda::Buffer;
 use data::StreamedFiles;
 use inference::Matrix;
+use ops::QuantisedFormat;
 use ops::gpu::loading::place_block;
 
 use self::checksums::{VerifiedFile, hash_shards, hash_single_file};
@@ -274,8 +276,9 @@ impl BaseTensor {
         let (lines, line) = if by_columns { (columns, rows) } else { (rows, columns) };
         let window_bytes = self.file.source.window_bytes();
         let elements = MIN_BLOCK_ELEMENTS.max(BLOCK_ELEMENTS_PER_WINDOW_BYTE * window_bytes);
-        let block_lines =
-            elements.div_ceil(line.len().max(1)).next_multiple_of(Matrix::PANEL_WIDTH);
+        // A block is read in whole panels, and may then be quantised.
+        let alignment = Matrix::PANEL_WIDTH.max(QuantisedFormat::BLOCK_LEN);
+        let block_lines = elements.div_ceil(line.len().max(1)).next_multiple_of(alignment);
 
         let block = |start: usize| {
             let lines = start..lines.end.min(start + block_lines);

@@ -8,7 +8,7 @@
 use burn::tensor::{Int, Tensor};
 
 use data::BlockInput;
-use ops::{FlatBuffer, Mode, Sequences, Stack, TensorGroup};
+use ops::{FlatBuffer, Mode, Quantisation, Sequences, Stack, TensorGroup};
 
 /// The number of targets whose logits are in memory at once on the CPU. Smaller chunks would be
 /// slow, because each chunk accumulates a full head gradient. Changing this value changes the
@@ -62,17 +62,32 @@ pub struct ParamSpec {
     pub decay: bool,
     /// How the tensor is sharded across a tensor-parallel group.
     pub sharding: Sharding,
+    /// How a frozen matrix is quantised while a rank holds it.
+    pub quantisation: Option<Quantisation>,
 }
 
 impl ParamSpec {
     /// Creates a vector without weight decay, such as a bias or a norm's scale.
     pub fn vector(name: String, length: usize, init: Init) -> Self {
-        Self { name, shape: vec![length], init, decay: false, sharding: Sharding::Replicated }
+        Self {
+            name,
+            shape: vec![length],
+            init,
+            decay: false,
+            sharding: Sharding::Replicated,
+            quantisation: None,
+        }
     }
 
     /// Returns the number of elements in the full tensor.
     pub fn element_count(&self) -> usize {
         self.shape.iter().product()
+    }
+
+    /// Returns the length of the buffer that holds one of `ranks` shards.
+    pub(crate) fn stored_len(&self, ranks: usize) -> usize {
+        let len = self.element_count() / ranks;
+        self.quantisation.map_or(len, |quantisation| quantisation.word_count(len))
     }
 }
 

@@ -6,7 +6,7 @@ use burn::tensor::Tensor;
 
 use crate::algorithm::NetworkProblem;
 use crate::error::AlgorithmError;
-use crate::parameters::ParamTable;
+use crate::parameters::{ParamEntry, ParamTable};
 use ops::{Device, FlatBuffer};
 
 /// The frozen weights of a rank.
@@ -18,8 +18,13 @@ pub struct FrozenWeights {
 }
 
 impl FrozenWeights {
-    /// Loads the frozen weights of `blocks`, reusing those already loaded, and frees all others. On
-    /// a GPU, matrices are stored in the device's precision.
+    /// Returns whether a parameter is held in bf16. A GPU holds matrices in its precision, unless
+    /// they are quantised.
+    pub fn is_rounded(entry: &ParamEntry, device: &Device) -> bool {
+        device.uses_bf16() && entry.spec.shape.len() > 1 && entry.spec.quantisation.is_none()
+    }
+
+    /// Loads the frozen weights of `blocks`, reusing those already loaded, and frees all others.
     ///
     /// # Errors
     /// If the model's file is damaged.
@@ -43,7 +48,7 @@ impl FrozenWeights {
             let entry = &table.entries[key.0];
             let values = problem.frozen_range(entry, tensor_rank, 0..entry.range.len(), device)?;
             let mut values = FlatBuffer::from(entry.to_tensor(values));
-            if device.uses_bf16() && entry.spec.shape.len() > 1 {
+            if Self::is_rounded(entry, device) {
                 values = values.round_to_bf16(device);
             }
             self.tensors.insert(key, values.into_tensor());

@@ -61,6 +61,7 @@ pub use generation::{
 pub use learner_files::{import_learner_model, write_exports, write_model};
 pub use length::last_step;
 pub use loading_pool::loading_threads;
+pub use ops::QuantisedFormat;
 pub use parameters::{ParamEntry, ParamTable};
 pub use registry::{algorithm_schemas, convert_model, find_algorithm};
 pub use request::{ImageInput, InferenceRequest, InferenceResponse, RequestError};

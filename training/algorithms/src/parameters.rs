@@ -16,6 +16,7 @@ pub struct ParamEntry {
     /// The parameter's name, shape, initializer and weight decay setting.
     pub spec: ParamSpec,
     /// The range that the parameter, or this rank's shard of it, occupies in every flat buffer.
+    /// For a quantised matrix, it counts words.
     pub range: Range<usize>,
     /// The first block that uses the parameter. The backward pass runs in reverse, so the gradient
     /// is complete once this block's backward pass finishes.
@@ -58,7 +59,7 @@ impl ParamTable {
                     table.entries.iter().position(|entry| entry.spec.name == spec.name);
                 entry_indices.push(existing_index.unwrap_or(table.entries.len()));
                 if existing_index.is_none() {
-                    let range = table.len..table.len + spec.element_count();
+                    let range = table.len..table.len + spec.stored_len(1);
                     table.len = range.end;
                     table.entries.push(ParamEntry { spec, range, block, ranks: 1 });
                 }
@@ -70,7 +71,8 @@ impl ParamTable {
 
     /// Returns the number of elements that a block uses, including shared and frozen ones.
     pub fn block_size(&self, block: usize) -> usize {
-        let lengths = self.blocks[block].iter().map(|&entry| self.entries[entry].range.len());
+        let entries = self.blocks[block].iter().map(|&entry| &self.entries[entry]);
+        let lengths = entries.map(|entry| entry.spec.element_count() / entry.ranks);
         lengths.chain(self.frozen.as_ref().map(|frozen| frozen.block_size(block))).sum()
     }
 

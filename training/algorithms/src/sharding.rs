@@ -32,7 +32,7 @@ impl ParamTable {
                 };
             }
             entry.ranks = if entry.spec.sharding == Sharding::Replicated { 1 } else { ranks };
-            entry.range = self.len..self.len + entry.spec.element_count() / entry.ranks;
+            entry.range = self.len..self.len + entry.spec.stored_len(entry.ranks);
             self.len = entry.range.end;
         }
         self
@@ -108,8 +108,10 @@ impl ParamEntry {
     /// identical.
     fn local_segment_widths(&self) -> Option<Vec<usize>> {
         let widths: Vec<usize> = self.slices(0).iter().map(|(_, range)| range.len()).collect();
-        // The layouts differ only if there are several segments and more than one row.
-        (widths.len() > 1 && self.range.len() > widths.iter().sum()).then_some(widths)
+        // The layouts differ only if there are several segments and more than one row. A quantised
+        // matrix is loaded in the block layout.
+        let has_segments = widths.len() > 1 && self.spec.quantisation.is_none();
+        (has_segments && self.range.len() > widths.iter().sum()).then_some(widths)
     }
 }
 

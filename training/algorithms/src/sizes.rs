@@ -1,5 +1,7 @@
 //! A language model's dimensions, used to estimate memory and time before the model is built.
 
+use ops::QuantisedFormat;
+
 /// The dimensions of a language model.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TransformerSizes {
@@ -27,6 +29,8 @@ pub struct TransformerSizes {
     pub sequence_length: usize,
     /// The number of adapter parameters per layer if only an adapter is trained, otherwise 0.
     pub adapter_params_per_layer: usize,
+    /// The format of the frozen matrices, if they are quantised. The output layer then has 8 bits.
+    pub frozen_format: Option<QuantisedFormat>,
 }
 
 impl TransformerSizes {
@@ -36,12 +40,29 @@ impl TransformerSizes {
         let mut sizes = vec![("mlp_width", self.mlp_width), ("vocabulary", self.vocabulary)];
         sizes.retain(|(_, size)| !size.is_multiple_of(ranks));
         if sizes.is_empty() {
-            return Ok(());
+            let size = self.frozen_format.and_then(|_| self.find_partial_blocks(ranks));
+            return size
+                .map_or(Ok(()), |size| Err(TensorParallelError::PartialBlocks { ranks, size }));
         }
 
         let indivisible_sizes: Vec<String> =
             sizes.into_iter().map(|(name, size)| format!("{name} = {size}")).collect();
         Err(TensorParallelError::IndivisibleSizes { ranks, sizes: indivisible_sizes })
+    }
+
+    /// Finds a matrix whose inputs on each of `ranks` are not whole blocks of quantised weights.
+    /// Returns their total number as `name = value`.
+    pub(crate) fn find_partial_blocks(&self, ranks: usize) -> Option<String> {
+        let attention_ranks = if self.key_value_heads.is_multiple_of(ranks) { ranks } else { 1 };
+        let inputs = [
+            ("width", self.width, 1),
+            ("heads · head_size", self.heads * self.head_size, attention_ranks),
+            ("mlp_width", self.mlp_width, ranks),
+        ];
+        let (name, size, _) = inputs
+            .into_iter()
+            .find(|(_, size, shards)| !size.is_multiple_of(shards * QuantisedFormat::BLOCK_LEN))?;
+        Some(format!("{name} = {size}"))
     }
 }
 
@@ -55,5 +76,16 @@ pub enum TensorParallelError {
         ranks: usize,
         /// The indivisible sizes, each as `name = value`.
         sizes: Vec<String>,
+    },
+    /// The shards would split blocks of quantised weights.
+    #[error(
+        "parallel.tensor = {ranks} does not split {size} into multiples of 32, which quantised \
+         frozen_weights need: lower it, or use parallel.pipeline"
+    )]
+    PartialBlocks {
+        /// The number of tensor-parallel ranks.
+        ranks: usize,
+        /// The size, as `name = value`.
+        size: String,
     },
 }

@@ -47,7 +47,8 @@ const MIXED_GPUS_OBSTACLE: &str =
 
 /// The hyperparameters that change how much memory a pass takes.
 const SIZE_HYPERPARAMETERS: &str = "layers width heads key_value_heads head_size mlp_width family \
-    tied vocabulary sequence_length example_length lora_rank stages blocks stem_stride image_size";
+    tied vocabulary sequence_length example_length lora_rank frozen_weights stages blocks \
+    stem_stride image_size";
 
 /// Returns whether [`choose_gpu_settings`] has anything to decide for this job.
 pub fn has_unset_gpu_settings(spec: &JobSpec) -> bool {

@@ -4,7 +4,7 @@
 //! Sources: Korthikanti et al. 2022, "Reducing activation recomputation in large transformer models", counted for our
 //! operations; Rajbhandari et al. 2020, "ZeRO: memory optimizations toward training trillion parameter models".
 
-use algorithms::{CPU_TARGETS_PER_CHUNK, gpu_targets_per_chunk};
+use algorithms::{CPU_TARGETS_PER_CHUNK, QuantisedFormat, gpu_targets_per_chunk};
 use api::job::PipelineSchedule;
 use collective::Protocol;
 use serde::Serialize;
@@ -97,11 +97,28 @@ fn stage_memory(
     let has_adapter = sizes.adapter_params_per_layer > 0;
     let base_model_parameters = (owned_parameters, tied_parameters, largest_block);
 
-    // ZeRO 3 also shards frozen weights, and gathers the current block and the next one.
-    let frozen_parameters = match owned_parameters + tied_parameters {
-        _ if !has_adapter => 0.0,
-        all if mesh.zero == 3 && shards > 1.0 && !is_flat => all / shards + largest_block + layer,
-        all => all,
+    let is_cpu = device.is_cpu;
+    let operand_bytes = if is_cpu { F32_BYTES } else { workload.operand_bytes() };
+    let frozen_bytes = {
+        let bytes_per_weight = |format: Option<QuantisedFormat>| {
+            let block_len = QuantisedFormat::BLOCK_LEN as f64;
+            format.map_or(operand_bytes, |format| format.block_bytes() as f64 / block_len)
+        };
+        let in_layers = bytes_per_weight(sizes.frozen_format);
+        let in_head = bytes_per_weight(sizes.frozen_format.and(Some(QuantisedFormat::Int8)));
+        let is_tied = sizes.has_tied_embeddings;
+        let layer = layer * in_layers;
+        let embedding = embedding * if is_tied { in_head } else { in_layers };
+        let head = amount_if(!(is_tied && is_first), head * in_head);
+
+        // ZeRO 3 also shards frozen weights, and gathers the current block and the next one.
+        match layer * layers + embedding + head {
+            _ if !has_adapter => 0.0,
+            all if mesh.zero == 3 && shards > 1.0 && !is_flat => {
+                all / shards + layer.max(embedding).max(head) + layer
+            }
+            all => all,
+        }
     };
 
     // With a LoRA adapter, the base model is frozen. Only the adapter has optimizer state,
@@ -124,7 +141,6 @@ fn stage_memory(
         stages => ((total_parameters(sizes) / tensor - owned_parameters) / (stages - 1) as f64)
             .max(layer * layers),
     };
-    let is_cpu = device.is_cpu;
     let state_copies =
         1.0 + (mesh.state_copy_count(workload) - 1.0) * backup_parameters / owned_parameters;
 
@@ -138,7 +154,6 @@ fn stage_memory(
     let repacked_parameters =
         amount_if(mesh.zero < 3 && !has_adapter, layers * sizes.width as f64 * columns / tensor);
 
-    let operand_bytes = if is_cpu { F32_BYTES } else { workload.operand_bytes() };
     let trained_embedding = amount_if(!has_adapter, embedding);
     let gathered_bytes = match mesh.zero {
         3 => F32_BYTES * (largest_block + layer),
@@ -206,9 +221,10 @@ fn stage_memory(
     let scatter_scratch =
         amount_if(!is_cpu && !is_flat && shards > 1.0, 2.0 * largest_block.min(SCATTER_PIECE_LEN));
 
-    // A GPU pads a frozen matrix by copying it. The largest block of the base model bounds that
-    // copy.
-    let padding_bytes = amount_if(has_adapter && !is_cpu, operand_bytes * base_model_parameters.2);
+    // A frozen matrix is copied to widen it, or on a GPU to pad it. The largest block of the base
+    // model bounds that copy.
+    let copies_frozen = sizes.frozen_format.is_some() || (has_adapter && !is_cpu);
+    let frozen_copy_bytes = amount_if(copies_frozen, operand_bytes * base_model_parameters.2);
     let bf16_weight_bytes =
         amount_if(!is_cpu && mesh.stores_bf16_weights(workload), operand_bytes * owned_parameters);
     let backup_gradients = amount_if(!is_cpu && state_copies > 1.0, shard_size(1));
@@ -225,7 +241,7 @@ fn stage_memory(
         tensors: F32_BYTES * (tied_parameters + repacked_parameters)
             + gathered_bytes
             + bf16_weight_bytes
-            + operand_bytes * frozen_parameters,
+            + frozen_bytes,
         gradients: gradients.max(0.0),
         lanes: F32_BYTES * pending_sums,
         optimizer: F32_BYTES * shard_size(1) * workload.moments as f64 * state_copies,
@@ -235,7 +251,7 @@ fn stage_memory(
         ),
         activations,
         block: F32_BYTES * (block_gradients + transfer_buffers + scatter_scratch + round_gradients)
-            + padding_bytes
+            + frozen_copy_bytes
             + amount_if(is_last, logits)
             + tokens * layer_activation_bytes,
         ..MemoryEstimate::default()

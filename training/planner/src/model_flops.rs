@@ -37,6 +37,7 @@ mod tests {
             has_tied_embeddings: true,
             sequence_length: 1024,
             adapter_params_per_layer: 0,
+            frozen_format: None,
         };
         assert_eq!(model_flops_per_token(&gpt2), 797_815_296.0);
         let adapted = TransformerSizes { adapter_params_per_layer: 1, ..gpt2 };

@@ -99,6 +99,7 @@ fn load_benchmarks() -> Vec<PublishedBenchmark> {
                     head_size: number(11) / heads,
                     has_qk_norm: false,
                     adapter_params_per_layer: 0,
+                    frozen_format: None,
                     key_value_heads: heads * number(12) / number(11),
                     mlp_width: number(13),
                     has_gated_mlp: cells[14] == "true",

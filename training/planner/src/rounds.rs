@@ -238,6 +238,7 @@ mod tests {
             has_tied_embeddings: false,
             sequence_length: 128,
             adapter_params_per_layer: 0,
+            frozen_format: None,
         },
         zero: 3,
         shards: 2,

@@ -2,7 +2,7 @@
 
 use std::num::NonZeroU32;
 
-use algorithms::TransformerSizes;
+use algorithms::{QuantisedFormat, TransformerSizes};
 use api::JobSpec;
 use api::job::{Determinism, PipelineSchedule, PlanningMode, Precision, Recompute};
 use api::resources::{Gpu, HostResources};
@@ -27,6 +27,7 @@ fn cpu_estimate_matches_the_benchmark() {
         head_size: 64,
         has_qk_norm: false,
         adapter_params_per_layer: 0,
+        frozen_format: None,
         mlp_width: 4 * 384,
         has_gated_mlp: false,
         vocabulary: 256,
@@ -53,6 +54,7 @@ fn memory_estimate_matches_measurements() {
         head_size: 64,
         has_qk_norm: false,
         adapter_params_per_layer: 0,
+        frozen_format: None,
         mlp_width: 1536,
         has_gated_mlp: true,
         vocabulary: 49_152,
@@ -86,6 +88,26 @@ fn memory_estimate_matches_measurements() {
     }
 }
 
+#[test]
+fn qlora_on_8b_needs_a_third_of_the_memory_for_frozen_weights() {
+    let mesh = ParallelLayout { recompute: Recompute::Full, ..SINGLE_RANK };
+    let formats = [None, Some(QuantisedFormat::Int8), Some(QuantisedFormat::Int4)];
+    let [bf16, int8, int4] = formats.map(|frozen_format| {
+        // An adapter of rank 16 on every matrix.
+        let sizes = TransformerSizes {
+            adapter_params_per_layer: 1_310_720,
+            frozen_format,
+            sequence_length: 2048,
+            ..LLAMA_3_8B
+        };
+        estimate_memory(&Workload { sizes, ..BASE_WORKLOAD }, &mesh, &h200())
+    });
+
+    assert!((0.53..0.54).contains(&(int8.tensors / bf16.tensors)), "{int8:?}");
+    assert!((0.29..0.31).contains(&(int4.tensors / bf16.tensors)), "{int4:?}");
+    assert!(int4.total() < 9.0 * f64::from(1 << 30), "{int4:?}");
+}
+
 const LLAMA_3_8B: TransformerSizes = TransformerSizes {
     layers: 32,
     width: 4096,
@@ -94,6 +116,7 @@ const LLAMA_3_8B: TransformerSizes = TransformerSizes {
     head_size: 128,
     has_qk_norm: false,
     adapter_params_per_layer: 0,
+    frozen_format: None,
     mlp_width: 14336,
     has_gated_mlp: true,
     vocabulary: 128_256,

@@ -51,6 +51,7 @@ pub fn check_cases() -> Vec<CheckCase> {
         super::linear::check_cases(),
         super::swiglu_output::check_cases(),
         super::low_rank::check_cases(),
+        super::quantised::check_cases(),
         super::flat::check_cases(),
         super::sums::check_cases(),
         super::norm::check_cases(),

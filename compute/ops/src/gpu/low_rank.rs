@@ -56,7 +56,7 @@ struct UpdateGroup {
 
 impl GpuLora {
     fn frozen_weight(&self) -> MatmulOperand {
-        let values = self.layer.weight.values().gpu_values().cloned();
+        let values = self.layer.widened_weight(self.sizes[1]).gpu_values().cloned();
         MatmulOperand::new(values.expect("the weight is on the GPU"), self.sizes[2])
     }
 
@@ -114,7 +114,7 @@ impl<const N: usize> FusedOp<N> for GpuLora {
         let Self { gpu, sizes: [rows, input_width, outputs], ref layer } = *self;
         let (factors, _) = inputs[1..].as_chunks();
         let has_dropout = layer.updates.iter().any(|update| update.mask.is_some());
-        let group_len = if has_dropout { 1 } else { factors.len() };
+        let group_len = if has_dropout { 1 } else { factors.len().max(1) };
         let groups = Vec::from_iter(
             (0..factors.len())
                 .step_by(group_len)

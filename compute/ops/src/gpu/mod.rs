@@ -23,6 +23,7 @@ mod optimizer;
 mod output_loss;
 pub(crate) mod pooling;
 mod product;
+pub(crate) mod quantised;
 pub(crate) mod rotary;
 mod sources;
 pub(crate) mod sums;

@@ -7,12 +7,12 @@ use cuda::{Gpu, Source};
 
 use super::{
     attention, convolution, cross_entropy, cudnn_attention, dropout, embedding, fast_attention,
-    flat, fp8, group_norm, linear, loading, norm, optimizer, pooling, rotary, sums,
+    flat, fp8, group_norm, linear, loading, norm, optimizer, pooling, quantised, rotary, sums,
 };
 
 /// Returns every version of every CUDA source file. Those that compile slowly come first.
 pub fn sources() -> Vec<&'static Source> {
-    let versions: [&[Source]; 8] = [
+    let versions: [&[Source]; 9] = [
         &attention::SOURCE,
         &linear::SOURCE,
         &norm::SOURCE,
@@ -21,6 +21,7 @@ pub fn sources() -> Vec<&'static Source> {
         &rotary::SOURCE,
         &embedding::SOURCE,
         &dropout::SOURCE,
+        &quantised::SOURCE,
     ];
     let others = [
         &optimizer::SOURCE,

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use data::{InMemoryFiles, PendingRead, StreamedFile};
 use inference::{Matrix, WeightFormat};
+use ops::{FlatBuffer, Quantisation, StoredMatrix};
 use safetensors::Dtype;
 use safetensors::tensor::TensorView;
 use tempfile::TempDir;
@@ -116,6 +117,65 @@ fn a_range_equals_that_part_of_the_shard() {
                 assert_eq!(out.read(), shard[range]);
             }
         }
+    }
+}
+
+/// Returns the values that a matrix has after an import in the same format.
+fn imported_values(values: &[f32], columns: usize, quantisation: Quantisation) -> Vec<f32> {
+    let format = match quantisation.format {
+        QuantisedFormat::Int4 => WeightFormat::Q4_0,
+        QuantisedFormat::Int8 => WeightFormat::Q8_0,
+    };
+    let round = |values: &[f32]| format.decode(&format.encode(values).unwrap());
+    if quantisation.is_table {
+        return round(values);
+    }
+
+    let rounded_columns =
+        Vec::from_iter((0..columns).map(|column| {
+            round(&Vec::from_iter(values[column..].iter().step_by(columns).copied()))
+        }));
+    (0..values.len()).map(|index| rounded_columns[index % columns][index / columns]).collect()
+}
+
+#[test]
+fn quantised_shards_have_the_values_of_an_import() {
+    // The last two matrices are read in several parts.
+    for (shape, sharding, is_table, format) in [
+        ([96, 7], Sharding::Replicated, false, QuantisedFormat::Int4),
+        ([192, 40], Sharding::Rows, false, QuantisedFormat::Int8),
+        ([160, 30], Sharding::Columns(vec![18, 6, 6]), false, QuantisedFormat::Int4),
+        ([150, 96], Sharding::Rows, true, QuantisedFormat::Int8),
+        ([1056, 1050], Sharding::Replicated, false, QuantisedFormat::Int4),
+        ([1030, 1056], Sharding::Replicated, true, QuantisedFormat::Int4),
+    ] {
+        let folder = folder_with_descriptor();
+        let spec = ParamSpec { sharding, ..write_plain_model(folder.path(), &shape).spec };
+        let base = BaseModel::open(folder.path(), None).unwrap();
+        let shard_entry = |quantisation| {
+            let spec = ParamSpec { quantisation, ..spec.clone() };
+            ParamTable::new([vec![spec]]).sharded(2).entries.remove(0)
+        };
+
+        let quantisation = Quantisation { format, is_table };
+        let values = Vec::from_iter((0..shape[0] * shape[1]).map(|index| (index % 251) as f32));
+        let plain = shard_entry(None);
+        let expected = plain.extract_shard(&imported_values(&values, shape[1], quantisation), 1);
+        let expected = FlatBuffer::from(plain.to_tensor(expected.into()));
+
+        let entry = shard_entry(Some(quantisation));
+        let len = entry.range.len();
+        let read =
+            |range: Range<usize>| base.read_quantised(&entry, quantisation, 1, range).unwrap();
+        let words = [0..5, 5..3 * len / 4, 3 * len / 4..len].map(read).concat();
+        let inputs = match &spec.sharding {
+            _ if is_table => shape[1],
+            Sharding::Rows => shape[0] / 2,
+            _ => shape[0],
+        };
+        let values = entry.to_tensor(words.into());
+        let actual = StoredMatrix { values, quantisation: Some(quantisation) }.widen(inputs);
+        assert!(FlatBuffer::from(actual).read() == expected.read(), "{shape:?}");
     }
 }
 

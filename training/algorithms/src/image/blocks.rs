@@ -42,6 +42,7 @@ fn kernel_spec(layer: &str, size: usize, inputs: usize, outputs: usize) -> Param
         init: Init::Normal { std },
         decay: true,
         sharding: Sharding::Replicated,
+        quantisation: None,
     }
 }
 
@@ -149,6 +150,7 @@ pub(super) fn head(input_shape: ImageShape, classes: usize) -> Block {
         init: Init::Normal { std: (1.0 / channels as f32).sqrt() },
         decay: true,
         sharding: Sharding::Replicated,
+        quantisation: None,
     };
     let bias = ParamSpec::vector("head.bias".into(), classes, Init::Zeros);
 

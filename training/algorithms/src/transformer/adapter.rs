@@ -191,6 +191,7 @@ impl LoraConfig {
                 init,
                 decay: true,
                 sharding,
+                quantisation: None,
             };
             let bound = (inputs as f32).sqrt().recip();
             AdapterMatrices {

@@ -219,6 +219,7 @@ fn matrix_spec(name: &str, rows: usize, columns: usize, std: f32) -> ParamSpec {
         init: Init::Normal { std },
         decay: true,
         sharding: Sharding::Replicated,
+        quantisation: None,
     }
 }
 
@@ -272,6 +273,7 @@ impl From<Architecture> for TransformerSizes {
             has_tied_embeddings: architecture.tied,
             sequence_length: architecture.sequence_length,
             adapter_params_per_layer: 0,
+            frozen_format: None,
         }
     }
 }

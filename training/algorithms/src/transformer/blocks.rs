@@ -5,18 +5,50 @@
 
 use burn::tensor::Tensor;
 
-use crate::block::{Block, ForwardContext, Loss, Model};
+use crate::block::{Block, ForwardContext, Loss, Model, ParamSpec};
 use crate::transformer::adapter::{LayerAdapter, LayerMatrix};
 use crate::transformer::architecture::Architecture;
 use crate::transformer::family::ModelFamily;
 use data::BlockInput;
-use ops::{Activation, FlatBuffer, HeadLayout, LoraPair, Mode, RotaryAngles, Stack, TensorGroup};
+use ops::{
+    Activation, FlatBuffer, HeadLayout, LoraPair, Mode, Quantisation, QuantisedFormat,
+    RotaryAngles, Stack, StoredMatrix, TensorGroup,
+};
+
+/// How each kind of matrix is quantised. By default, none is.
+#[derive(Clone, Copy, Default)]
+pub(super) struct MatrixStorage {
+    token_table: Option<Quantisation>,
+    layers: Option<Quantisation>,
+    output_layer: Option<Quantisation>,
+}
+
+impl MatrixStorage {
+    /// As in an import, the output layer has 8 bits, because its errors reach the logits directly.
+    pub(super) fn quantised(format: QuantisedFormat, is_tied: bool) -> Self {
+        let output_layer = Quantisation { format: QuantisedFormat::Int8, is_table: is_tied };
+        let own_table = Quantisation { format, is_table: true };
+        Self {
+            token_table: Some(if is_tied { output_layer } else { own_table }),
+            layers: Some(Quantisation { format, is_table: false }),
+            output_layer: Some(output_layer),
+        }
+    }
+}
+
+/// Sets the quantisation of the matrices among `specs`.
+fn quantise_matrices(specs: &mut [ParamSpec], quantisation: Option<Quantisation>) {
+    for spec in specs.iter_mut().filter(|spec| spec.shape.len() > 1) {
+        spec.quantisation = quantisation;
+    }
+}
 
 /// The weight and optional bias of a linear layer or norm.
 #[derive(Clone, Copy)]
 struct WeightAndBias<'a> {
     weight: &'a Tensor<1>,
     bias: Option<&'a Tensor<1>>,
+    quantisation: Option<Quantisation>,
 }
 
 /// A layer's parameters by role, in the order of [`Architecture::layer_params`].
@@ -44,14 +76,20 @@ impl<'a> LayerParams<'a> {
     fn new(
         architecture: Architecture,
         params: &'a [Tensor<1>],
+        quantisation: Option<Quantisation>,
         context: &'a ForwardContext,
     ) -> Self {
         let group = &context.group;
         let mut params = params.iter();
         let mut next_part = |has_bias: bool| {
             let weight = params.next().expect("every part has a weight");
-            WeightAndBias { weight, bias: if has_bias { params.next() } else { None } }
+            WeightAndBias {
+                weight,
+                bias: if has_bias { params.next() } else { None },
+                quantisation: None,
+            }
         };
+        let matrix = |part: WeightAndBias<'a>| WeightAndBias { quantisation, ..part };
         let has_bias = architecture.family.has_biases();
         let has_qkv_bias = architecture.family.has_qkv_bias();
 
@@ -64,13 +102,13 @@ impl<'a> LayerParams<'a> {
             },
             stack: context.stack,
             attention_norm: next_part(has_bias),
-            qkv: next_part(has_qkv_bias),
+            qkv: matrix(next_part(has_qkv_bias)),
             head_norms: (architecture.family.qk_norm_epsilon())
                 .map(|epsilon| ([next_part(false).weight, next_part(false).weight], epsilon)),
-            output: next_part(has_bias),
+            output: matrix(next_part(has_bias)),
             mlp_norm: next_part(has_bias),
-            up: next_part(has_bias),
-            down: next_part(has_bias),
+            up: matrix(next_part(has_bias)),
+            down: matrix(next_part(has_bias)),
             adapter: None,
         }
     }
@@ -161,14 +199,14 @@ impl<'a> LayerParams<'a> {
 /// across ranks, and adds it to `residual`. `dropout` is as for [`ops::add_branch`].
 fn add_row_parallel_linear(
     [residual, x]: [Tensor<2>; 2],
-    WeightAndBias { weight, bias }: WeightAndBias<'_>,
+    WeightAndBias { weight, bias, quantisation }: WeightAndBias<'_>,
     updates: Vec<LoraPair>,
     group: &TensorGroup,
     dropout: (f32, &str, Mode),
     stack: Stack,
 ) -> Tensor<2> {
     let is_whole = group.rank_count() == 1;
-    if is_whole && updates.is_empty() && dropout.0 == 0.0 {
+    if is_whole && updates.is_empty() && quantisation.is_none() && dropout.0 == 0.0 {
         return ops::add_linear(residual, x, weight.clone(), bias.cloned(), stack);
     }
 
@@ -176,7 +214,7 @@ fn add_row_parallel_linear(
     // together with the residual.
     let adds_bias_early = is_whole && !FlatBuffer::from(x.clone()).is_on_device();
     let (early_bias, late_bias) = if adds_bias_early { (bias, None) } else { (None, bias) };
-    let weights = WeightAndBias { weight, bias: early_bias };
+    let weights = WeightAndBias { weight, bias: early_bias, quantisation };
     let branch = apply_linear(x, weights, updates, Activation::None, stack);
     let branch = ops::leave_tensor_parallel(branch, group);
     ops::add_branch(residual, branch, late_bias.cloned(), Some(dropout), stack)
@@ -185,7 +223,7 @@ fn add_row_parallel_linear(
 fn apply_norm(
     family: ModelFamily,
     x: Tensor<2>,
-    WeightAndBias { weight, bias }: WeightAndBias<'_>,
+    WeightAndBias { weight, bias, .. }: WeightAndBias<'_>,
     stack: Stack,
 ) -> Tensor<2> {
     match (family, bias) {
@@ -201,12 +239,13 @@ fn apply_norm(
 
 fn apply_linear(
     x: Tensor<2>,
-    WeightAndBias { weight, bias }: WeightAndBias<'_>,
+    WeightAndBias { weight, bias, quantisation }: WeightAndBias<'_>,
     updates: Vec<LoraPair>,
     activation: Activation,
     stack: Stack,
 ) -> Tensor<2> {
-    ops::lora_linear(x, weight.clone(), bias.cloned(), activation, updates, stack)
+    let weight = StoredMatrix { values: weight.clone(), quantisation };
+    ops::lora_linear(x, weight, bias.cloned(), activation, updates, stack)
 }
 
 /// Applies the final norm. Returns the input of the output layer, and that layer's weight for this
@@ -214,6 +253,7 @@ fn apply_linear(
 fn prepare_output_layer(
     architecture: Architecture,
     params: &[Tensor<1>],
+    storage: MatrixStorage,
     x: Tensor<2>,
     group: &TensorGroup,
 ) -> (Tensor<2>, Tensor<1>) {
@@ -221,22 +261,25 @@ fn prepare_output_layer(
     let normed = apply_norm(
         architecture.family,
         x,
-        WeightAndBias { weight: scale, bias: shift.first() },
+        WeightAndBias { weight: scale, bias: shift.first(), quantisation: None },
         Stack::SINGLE,
     );
-    (ops::enter_tensor_parallel(normed, group), weight.clone())
+    let weight = StoredMatrix { values: weight.clone(), quantisation: storage.output_layer };
+    (ops::enter_tensor_parallel(normed, group), weight.widen(architecture.width))
 }
 
 /// Builds the embedding block: token embeddings, plus position embeddings if the family has them.
-pub(super) fn embedding(architecture: Architecture, dropout: f32) -> Block {
+pub(super) fn embedding(architecture: Architecture, dropout: f32, storage: MatrixStorage) -> Block {
     let width = architecture.width;
-    Block::new(architecture.embedding_params(), move |params, input, context| {
+    let mut specs = architecture.embedding_params();
+    specs[0].quantisation = storage.token_table;
+    Block::new(specs, move |params, input, context| {
         let BlockInput::Tokens(tokens) = input else { panic!("a language model takes tokens") };
         let [batch, sequence_length] = tokens.dims();
         let sequences = context.sequences(batch, sequence_length);
         let x = ops::embedding(
             tokens,
-            params[0].clone(),
+            StoredMatrix { values: params[0].clone(), quantisation: storage.token_table },
             params.get(1).map(|positions| (positions.clone(), &sequences)),
             width,
             &context.group,
@@ -253,9 +296,11 @@ pub(super) fn layer(
     index: usize,
     dropout: f32,
     adapter: Option<LayerAdapter>,
+    storage: MatrixStorage,
 ) -> Block {
     let width = architecture.width;
-    let specs = architecture.layer_params(index);
+    let mut specs = architecture.layer_params(index);
+    quantise_matrices(&mut specs, storage.layers);
     let base_param_count = specs.len();
     Block::new(specs, move |tensors, input, context| {
         let mode = context.mode;
@@ -263,7 +308,8 @@ pub(super) fn layer(
         let [batch, features] = x.dims();
         let sequence_length = features / width;
 
-        let mut params = LayerParams::new(architecture, &tensors[..base_param_count], context);
+        let mut params =
+            LayerParams::new(architecture, &tensors[..base_param_count], storage.layers, context);
         if let Some(adapter) = &adapter {
             params = params.with_adapter(adapter, &tensors[base_param_count..], mode);
         }
@@ -281,14 +327,17 @@ pub(super) fn layer(
 }
 
 /// Builds the head: the final norm and the next-token logits.
-pub(super) fn head(architecture: Architecture) -> Block {
+pub(super) fn head(architecture: Architecture, storage: MatrixStorage) -> Block {
     let width = architecture.width;
-    Block::new(architecture.head_params(), move |params, input, context| {
+    let mut specs = architecture.head_params();
+    quantise_matrices(&mut specs, storage.output_layer);
+    Block::new(specs, move |params, input, context| {
         let x = input.features();
         let [batch, features] = x.dims();
         let sequence_length = features / width;
         let x = x.reshape([batch * sequence_length, width]);
-        let (normed, weight) = prepare_output_layer(architecture, params, x, &context.group);
+        let (normed, weight) =
+            prepare_output_layer(architecture, params, storage, x, &context.group);
         let logits = match architecture.tied {
             true => ops::linear_transposed(normed, weight),
             false => ops::linear(normed, weight, None, Activation::None, Stack::SINGLE),
@@ -297,7 +346,7 @@ pub(super) fn head(architecture: Architecture) -> Block {
         logits.reshape([batch, sequence_length * vocabulary_size])
     })
     .with_fused_loss(move |params, x, targets, ForwardContext { group, .. }| {
-        let (normed, weight) = prepare_output_layer(architecture, params, x, group);
+        let (normed, weight) = prepare_output_layer(architecture, params, storage, x, group);
         let (sum, correct_count) =
             ops::output_loss(normed, weight, architecture.tied, targets, group);
         Loss { sum, correct_count }
@@ -307,9 +356,10 @@ pub(super) fn head(architecture: Architecture) -> Block {
 impl Architecture {
     /// Builds the blocks `embedding`, `layers.0`, …, `head`.
     pub(crate) fn build_model(&self, dropout: f32) -> Model {
-        let mut blocks = vec![embedding(*self, dropout)];
-        blocks.extend((0..self.layers).map(|index| layer(*self, index, dropout, None)));
-        blocks.push(head(*self));
+        let storage = MatrixStorage::default();
+        let mut blocks = vec![embedding(*self, dropout, storage)];
+        blocks.extend((0..self.layers).map(|index| layer(*self, index, dropout, None, storage)));
+        blocks.push(head(*self, storage));
         Model { blocks }
     }
 }

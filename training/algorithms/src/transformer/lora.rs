@@ -3,21 +3,23 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use api_job::schema::{Hyperparameter, HyperparameterValue};
+use ops::QuantisedFormat;
 
 use super::adapter::{LoraConfig, LoraTarget, MAX_RANK};
 use super::architecture::Architecture;
-use super::blocks::{embedding, head, layer};
+use super::blocks::{MatrixStorage, embedding, head, layer};
 use super::parameters::TransformerConfig;
 use crate::base::BaseModel;
 use crate::block::Model;
 use crate::error::AlgorithmError;
-use crate::schema::{float, integer, text};
+use crate::schema::{choice, float, integer, text};
+use crate::sizes::TransformerSizes;
 
 /// PEFT's name for targeting every linear layer.
 pub(super) const ALL_LINEAR: &str = "all-linear";
 const NEW_ADAPTER_NAME: &str = "lora";
 
-pub(super) fn hyperparameters() -> [Hyperparameter; 4] {
+pub(super) fn hyperparameters() -> [Hyperparameter; 5] {
     [
         integer(
             "lora_rank",
@@ -45,6 +47,12 @@ pub(super) fn hyperparameters() -> [Hyperparameter; 4] {
             ALL_LINEAR,
             "The linear layers to adapt, as comma-separated PEFT names: q_proj,v_proj.",
         ),
+        choice(
+            "frozen_weights",
+            &["float", "int8", "int4"],
+            "How a LoRA job holds the weights that it does not train. int8 and int4 (QLoRA) need \
+             less memory, and round them like `cluster import --weights`.",
+        ),
     ]
 }
 
@@ -53,6 +61,7 @@ pub(super) struct LoraTraining {
     name: String,
     adapter: LoraConfig,
     dropout: f32,
+    frozen_format: Option<QuantisedFormat>,
 }
 
 impl LoraTraining {
@@ -73,6 +82,12 @@ impl LoraTraining {
         });
         let target_names =
             settings.get("lora_targets").map_or(ALL_LINEAR.into(), HyperparameterValue::to_string);
+        let frozen_weights = settings.get("frozen_weights").map(HyperparameterValue::to_string);
+        let frozen_format = match frozen_weights.as_deref() {
+            Some("int4") => Some(QuantisedFormat::Int4),
+            Some("int8") => Some(QuantisedFormat::Int8),
+            _ => None,
+        };
 
         if rank == 0.0 {
             if !model.adapters.is_empty() {
@@ -83,14 +98,27 @@ impl LoraTraining {
                         .into(),
                 );
             }
-            if alpha != 0.0 || dropout != 0.0 || target_names != ALL_LINEAR {
+            if alpha != 0.0
+                || dropout != 0.0
+                || target_names != ALL_LINEAR
+                || frozen_format.is_some()
+            {
                 return reject(
-                    "lora_alpha, lora_dropout or lora_targets is set, but lora_rank = 0: set \
-                     lora_rank, or remove them to train all weights"
+                    "lora_alpha, lora_dropout, lora_targets or frozen_weights is set, but \
+                     lora_rank = 0: set lora_rank, or remove them to train all weights"
                         .into(),
                 );
             }
             return Ok(None);
+        }
+
+        let sizes = TransformerSizes::from(model.architecture);
+        if let Some(size) = frozen_format.and_then(|_| sizes.find_partial_blocks(1)) {
+            return reject(format!(
+                "the model has {size}, but quantised frozen_weights need a multiple of {}: remove \
+                 hyperparameters.frozen_weights",
+                QuantisedFormat::BLOCK_LEN
+            ));
         }
 
         let adapter = LoraConfig {
@@ -124,7 +152,7 @@ impl LoraTraining {
             None => NEW_ADAPTER_NAME,
         };
 
-        Ok(Some(Self { name: name.into(), adapter, dropout: dropout as f32 }))
+        Ok(Some(Self { name: name.into(), adapter, dropout: dropout as f32, frozen_format }))
     }
 
     /// Fills in a job's LoRA hyperparameters from the base model's default adapter.
@@ -147,18 +175,26 @@ impl LoraTraining {
     /// Describes, for the user, what the job trains.
     pub(super) fn describe(&self, model: &TransformerConfig) -> String {
         let origin = if model.adapters.contains_key(&self.name) { "model's" } else { "new" };
-        format!("only the {origin} adapter `{}`, of rank {}", self.name, self.adapter.rank)
+        let base = match self.frozen_format {
+            Some(QuantisedFormat::Int4) => ", on 4-bit weights",
+            Some(QuantisedFormat::Int8) => ", on 8-bit weights",
+            None => "",
+        };
+        format!("only the {origin} adapter `{}`, of rank {}{base}", self.name, self.adapter.rank)
     }
 
     /// Builds the model with frozen base weights and a trainable adapter.
     pub(super) fn build_model(&self, architecture: Architecture, dropout: f32) -> Model {
-        let mut blocks = vec![embedding(architecture, dropout).freeze(Vec::new())];
+        let storage =
+            self.frozen_format.map(|format| MatrixStorage::quantised(format, architecture.tied));
+        let storage = storage.unwrap_or_default();
+        let mut blocks = vec![embedding(architecture, dropout, storage).freeze(Vec::new())];
         blocks.extend((0..architecture.layers).map(|index| {
             let adapter = self.adapter.for_layer(&self.name, &architecture, index, self.dropout);
             let params = adapter.params();
-            layer(architecture, index, dropout, Some(adapter)).freeze(params)
+            layer(architecture, index, dropout, Some(adapter), storage).freeze(params)
         }));
-        blocks.push(head(architecture).freeze(Vec::new()));
+        blocks.push(head(architecture, storage).freeze(Vec::new()));
         Model { blocks }
     }
 
@@ -182,10 +218,15 @@ impl LoraTraining {
         model.check_adapters().map_err(AlgorithmError::Hyperparameters)
     }
 
-    /// Returns the number of adapter parameters in each layer.
-    pub(super) fn params_per_layer(&self, architecture: &Architecture) -> usize {
-        let pairs = self.adapter.pairs(&self.name, architecture, 0);
-        pairs.iter().map(|pair| pair.a.element_count() + pair.b.element_count()).sum()
+    /// Returns the sizes of the model with this adapter.
+    pub(super) fn sizes(&self, architecture: Architecture) -> TransformerSizes {
+        let pairs = self.adapter.pairs(&self.name, &architecture, 0);
+        let counts = pairs.iter().map(|pair| pair.a.element_count() + pair.b.element_count());
+        TransformerSizes {
+            adapter_params_per_layer: counts.sum(),
+            frozen_format: self.frozen_format,
+            ..architecture.into()
+        }
     }
 }
 

@@ -82,9 +82,12 @@ impl NetworkProblem {
 
         let adapted_layer = self.model.blocks.get(1).filter(|layer| !layer.frozen.is_empty());
         let adapter_params = adapted_layer.into_iter().flat_map(|layer| &layer.params);
+        let quantisation = adapted_layer
+            .and_then(|layer| layer.frozen.iter().find_map(|param| param.quantisation));
         Some(TransformerSizes {
             sequence_length: sequence_length.max(example_length),
             adapter_params_per_layer: adapter_params.map(|param| param.element_count()).sum(),
+            frozen_format: quantisation.map(|quantisation| quantisation.format),
             ..config.architecture.into()
         })
     }
@@ -157,8 +160,8 @@ impl Algorithm for Transformer {
         }
 
         let ranks = spec.parallel.tensor.get() as usize;
-        let sizes = TransformerSizes::from(architecture);
-        sizes
+        lora.as_ref()
+            .map_or(architecture.into(), |lora| lora.sizes(architecture))
             .check_tensor_parallel(ranks)
             .map_err(|error| AlgorithmError::Hyperparameters(error.to_string()))?;
 
@@ -279,11 +282,8 @@ impl Algorithm for Transformer {
     ) -> Result<Option<TransformerSizes>, AlgorithmError> {
         let parameters = TransformerSetup::from_spec(spec)?.parameters;
         let lora = LoraTraining::from_hyperparameters(&spec.hyperparameters, &parameters)?;
-        let adapter_params = lora.map_or(0, |lora| lora.params_per_layer(&parameters.architecture));
-        Ok(Some(TransformerSizes {
-            adapter_params_per_layer: adapter_params,
-            ..parameters.architecture.into()
-        }))
+        let architecture = parameters.architecture;
+        Ok(Some(lora.map_or(architecture.into(), |lora| lora.sizes(architecture))))
     }
 
     fn predictor(

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use algorithms::{AlgorithmError, FrozenWeights, NetworkProblem, ParamEntry, ParamTable};
+use algorithms::{AlgorithmError, FrozenWeights, NetworkProblem, ParamTable};
 use burn::tensor::Tensor;
 use collective::CollectiveError;
 use ops::{Device, FlatBuffer};
@@ -52,7 +52,8 @@ impl FrozenState {
         };
 
         let layout = GatherLayout::new(frozen_table, mesh, rank, |entry| {
-            is_stored_rounded(entry, device) || (mesh.gathers_bf16 && is_matmul_weight(entry))
+            FrozenWeights::is_rounded(entry, device)
+                || (mesh.gathers_bf16 && is_matmul_weight(entry))
         });
         let needed_blocks: BTreeSet<usize> =
             blocks.flat_map(|block| owner_blocks(frozen_table, block)).collect();
@@ -74,7 +75,8 @@ impl FrozenState {
                 let entry = &frozen_table.entries[index];
                 let param_range = range.start - entry.range.start..range.end - entry.range.start;
                 let mut values = problem.frozen_range(entry, tensor_rank, param_range, device)?;
-                if is_stored_rounded(entry, device) {
+                // Shards must have the same values as whole blocks.
+                if FrozenWeights::is_rounded(entry, device) {
                     values = values.round_to_bf16(device).into_f32();
                 }
                 slices.push((index, values));
@@ -134,9 +136,4 @@ fn load_shards(
 
     let words = FlatBuffer::from(words);
     Ok(ranges.into_iter().map(|(block, range)| (block, words.view(range))).collect())
-}
-
-/// Returns whether [`FrozenWeights`] rounds a parameter to bf16. Shards must have the same values.
-fn is_stored_rounded(entry: &ParamEntry, device: &Device) -> bool {
-    device.uses_bf16() && entry.spec.shape.len() > 1
 }

@@ -44,8 +44,12 @@ impl GatherLayout {
         allows_bf16: impl Fn(&ParamEntry) -> bool,
     ) -> Self {
         // Shards split a parameter only at even offsets, so an even length leaves no half words.
-        let can_pack =
-            |entry: &ParamEntry| allows_bf16(entry) && entry.range.len().is_multiple_of(2);
+        // A quantised matrix already consists of words.
+        let can_pack = |entry: &ParamEntry| {
+            allows_bf16(entry)
+                && entry.range.len().is_multiple_of(2)
+                && entry.spec.quantisation.is_none()
+        };
         let is_packed: Vec<bool> = table.entries.iter().map(can_pack).collect();
         let word_count = |index: usize, len: usize| if is_packed[index] { len / 2 } else { len };
 
