@@ -5,7 +5,7 @@
 //! operations; Rajbhandari et al. 2020, "ZeRO: memory optimizations toward training trillion parameter models".
 
 use algorithms::{CPU_TARGETS_PER_CHUNK, QuantisedFormat, gpu_targets_per_chunk};
-use api::job::PipelineSchedule;
+use api::job::{PipelineSchedule, Precision};
 use collective::Protocol;
 use serde::Serialize;
 
@@ -193,10 +193,14 @@ fn stage_memory(
     };
 
     let layer_activation_bytes = activation_bytes_per_token(workload, mesh, operand_bytes);
+    // A GPU recomputes SwiGLU's output, unless an adapter or an FP8 product saves it.
+    let recomputes_swiglu =
+        !is_cpu && sizes.has_gated_mlp && !has_adapter && workload.precision != Precision::Fp8;
+    let saved_bytes = layer_activation_bytes
+        - amount_if(recomputes_swiglu, operand_bytes * sizes.mlp_width as f64 / tensor);
     let bytes_per_token = layers
-        * (layer_activation_bytes
-            + mesh.recomputed_fraction()
-                * (F32_BYTES * sizes.width as f64 - layer_activation_bytes));
+        * (saved_bytes
+            + mesh.recomputed_fraction() * (F32_BYTES * sizes.width as f64 - saved_bytes));
     let activations = tokens
         * bytes_per_token
         * max_microbatches_in_flight(mesh, workload.microbatches(mesh), stage);
@@ -211,10 +215,10 @@ fn stage_memory(
         operand_bytes * tokens.min(gpu_targets_per_chunk(classes as usize) as f64) * classes
     };
 
-    // A GPU concatenates gradients before adding or sending them, and receives into a separate
+    // A GPU concatenates gradients before sending them, and receives into a separate
     // buffer.
     let transfer_buffers = match mesh.zero {
-        _ if is_cpu || workload.lanes == 1 => 0.0,
+        _ if is_cpu || workload.lanes == 1 || mesh.data == 1 => 0.0,
         0 | 1 => 2.0 * owned_parameters.min(largest_block + BUCKET_BYTES as f64 / F32_BYTES),
         _ => 4.0 * largest_block,
     };
@@ -225,8 +229,11 @@ fn stage_memory(
     // model bounds that copy.
     let copies_frozen = sizes.frozen_format.is_some() || (has_adapter && !is_cpu);
     let frozen_copy_bytes = amount_if(copies_frozen, operand_bytes * base_model_parameters.2);
+    // Untied embeddings are only looked up, which needs no bf16 copy.
+    let matmul_parameters =
+        owned_parameters - amount_if(!sizes.has_tied_embeddings, trained_embedding);
     let bf16_weight_bytes =
-        amount_if(!is_cpu && mesh.stores_bf16_weights(workload), operand_bytes * owned_parameters);
+        amount_if(!is_cpu && mesh.stores_bf16_weights(workload), operand_bytes * matmul_parameters);
     let backup_gradients = amount_if(!is_cpu && state_copies > 1.0, shard_size(1));
     // The backward pass frees activations, and the gradients reuse their memory.
     let gradients = F32_BYTES

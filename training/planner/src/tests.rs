@@ -228,11 +228,12 @@ fn step_estimate_follows_the_rates_of_an_h200() {
     }
 }
 
-/// The expected values are from `nvidia-smi`, with the whole batch in one microbatch.
+/// The expected values are from `nvidia-smi`, with the whole batch in one microbatch, less
+/// SwiGLU's outputs and the bf16 copy of untied embeddings, which that run still kept.
 #[test]
 fn memory_estimate_matches_an_h200() {
     for (sizes, microbatch_size, measured_gib) in
-        [(GPT_2, 64, 27.0), (LLAMA_3_1B, 4, 42.0), (EIGHT_LAYERS_OF_8B, 1, 53.0)]
+        [(GPT_2, 64, 27.0), (LLAMA_3_1B, 4, 42.0 - 3.75), (EIGHT_LAYERS_OF_8B, 1, 53.0 - 2.5)]
     {
         let workload = Workload { sizes, microbatch_size, ..BASE_WORKLOAD };
         let bytes = estimate_memory(&workload, &SINGLE_RANK, &h200()).total();
