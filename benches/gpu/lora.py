@@ -1,16 +1,60 @@
-"""The part `lora`: LoRA on an imported 8B model: its start, and its speed beside PEFT."""
+"""The part `lora`: on an imported 8B model, QLoRA's memory, and LoRA's speed beside PEFT."""
 
 import contextlib
 import signal
 import time
+from collections.abc import Iterator
+from pathlib import Path
 
 from gpu import speed
 from gpu.inputs import BASE_MODEL, REUSABLE_MARKER, Inputs
-from gpu.jobs import Cluster
+from gpu.jobs import Cluster, Job, Settings
 from gpu.tasks import BenchError, Task
 
 NAME = "llama8b"
 SPEED_TARGET = 1.1
+QLORA_TARGET_GIB = 10
+QLORA_SETTINGS = {
+    "hyperparameters.frozen_weights": "int4",
+    "parallel.recompute": "full",
+    "batch.global": 1,
+}
+
+
+@contextlib.contextmanager
+def running_job(cluster: Cluster, folder: Path, name: str, settings: Settings) -> Iterator[Job]:
+    # An unfinished job would restart in the next run that uses this cluster's folder.
+    marker = folder / REUSABLE_MARKER
+    was_reusable = marker.exists()
+    marker.unlink(missing_ok=True)
+    job = cluster.submit(f"{name}-{int(time.time())}", settings)
+    try:
+        yield job
+        job.describe()
+    finally:
+        with contextlib.suppress(BenchError):
+            if not job.has_ended:
+                cluster.run("stop", job.name)
+                job.wait_for_end()
+            if was_reusable:
+                marker.touch()
+
+
+def measure_qlora(task: Task, cluster: Cluster, folder: Path, settings: Settings) -> None:
+    host = cluster.host
+    idle_gib = host.used_gib()
+    with running_job(cluster, folder, "qlora", {**settings, **QLORA_SETTINGS}) as job:
+        with host.sample_memory(task) as memory:
+            start_seconds = job.wait_for_step(1)["at"]
+            job.wait_for_step(speed.WARM_UP_STEPS)
+        seconds = job.seconds_per_step(speed.WARM_UP_STEPS + 1, 2 * speed.WARM_UP_STEPS + 1)
+
+        report = task.report
+        report.figure(f"{NAME}: QLoRA's step 1", start_seconds, "s", note=job.describe_start())
+        report.figure(f"{NAME}: QLoRA's step of one sequence", seconds * 1e3, "ms")
+        if not host.is_rehearsal:
+            gib = max(memory) - idle_gib
+            report.figure(f"{NAME}: QLoRA's memory", gib, "GiB", at_most=QLORA_TARGET_GIB)
 
 
 def measure(task: Task, inputs: Inputs) -> None:
@@ -23,10 +67,11 @@ def measure(task: Task, inputs: Inputs) -> None:
     settings["hyperparameters.unlearnable_data"] = "allow"
     settings["channels.train.uri"] = str(inputs.corpus.sample)
     cluster = Cluster(task, host, folder=folder)
-    (folder / REUSABLE_MARKER).unlink()
     idle_gib = host.used_gib()
-    job = cluster.submit(f"lora-{int(time.time())}", settings)
-    try:
+    # QLoRA comes first, so that PyTorch has no memory on the GPU yet.
+    task.attempt("QLoRA", 90, measure_qlora, cluster, folder, settings)
+
+    with running_job(cluster, folder, "lora", settings) as job:
         start_seconds = job.wait_for_step(1)["at"]
         note = job.describe_start()
         task.report.figure(f"{NAME}: LoRA's step 1", start_seconds, "s", at_most=20, note=note)
@@ -36,11 +81,3 @@ def measure(task: Task, inputs: Inputs) -> None:
         cluster.signal_ranks(signal.SIGSTOP)
         task.attempt("LoRA beside PEFT", 90, speed.alternate, inputs, NAME, job, ours, SPEED_TARGET)
         cluster.signal_ranks(signal.SIGCONT)
-        job.describe()
-    finally:
-        # An unfinished job would restart in the next run that uses this cluster's folder.
-        with contextlib.suppress(BenchError):
-            if not job.has_ended:
-                cluster.run("stop", job.name)
-                job.wait_for_end()
-            (folder / REUSABLE_MARKER).touch()
