@@ -171,6 +171,38 @@ fn a_rerun_does_not_write_through_a_symlink_out_of_its_folder() {
 }
 
 #[test]
+fn a_rerun_does_not_write_through_an_absolute_path() {
+    if lacks_user_namespaces() {
+        return;
+    }
+    let scratch_dir = new_scratch_dir();
+    let folder = scratch_dir.canonicalize().expect("a folder");
+    let [project, dir] = ["project", "cluster"].map(|name| folder.join(name));
+    let results = [project.join("loss.csv"), folder.join("loss.csv")];
+    let [inside, outside] = results.each_ref().map(|path| path.display());
+    fs::create_dir(&project).expect("created");
+    let script = format!("echo $2 | tee {inside} $1");
+    fs::write(project.join("train.sh"), script).expect("written");
+
+    let cluster_process = cluster_up(&dir, &[]);
+    wait_for_workers(&dir, 1);
+    let line = format!("run --name first -- sh train.sh {outside} --lr=1");
+    run_cli_in(&project, &dir, &line).expect_code(0);
+
+    fs::write(project.join("train.sh"), "true").expect("written");
+    let line = "rerun first --name second --set lr=2 --follow";
+    let refusal = run_cli_in(&project, &dir, line).expect_code(2);
+    assert!(refusal.stderr.contains("could overwrite"), "{refusal:?}");
+
+    // The folder has only code and results, so the rerun's copy of it has no links.
+    fs::remove_file(&results[1]).expect("removed");
+    run_cli_in(&project, &dir, line).expect_code(0);
+    let contents = results.map(|path| fs::read_to_string(path).expect("a file"));
+    assert_eq!(contents, ["--lr=1\n", "--lr=2\n"]);
+    cluster_process.stop();
+}
+
+#[test]
 fn a_confined_rerun_of_changed_code_saves_its_changes_as_output() {
     let Some(_network) = enter_network_namespace() else { return };
     let folder = new_scratch_dir();

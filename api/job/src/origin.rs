@@ -27,6 +27,11 @@ impl Origin {
     pub fn is_empty(&self) -> bool {
         *self == Self::default()
     }
+
+    /// Returns whether this is a rerun with [`OriginalRun::uses_code_snapshot`].
+    pub fn uses_code_snapshot(&self) -> bool {
+        self.repeats.as_ref().is_some_and(|original| original.uses_code_snapshot)
+    }
 }
 
 /// The state of a git repository.
@@ -59,4 +64,7 @@ pub struct OriginalRun {
     /// The id of the run's container image.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub image: Option<String>,
+    /// Whether the rerun works in a copy of the code, although the run worked in the user's folder.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub uses_code_snapshot: bool,
 }

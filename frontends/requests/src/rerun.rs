@@ -2,6 +2,7 @@
 
 mod changes;
 mod links;
+mod named_paths;
 mod source;
 
 use std::collections::BTreeMap;
@@ -132,6 +133,9 @@ impl RerunRequest<'_> {
         origin.ignored_settings = std::mem::take(&mut command.origin.ignored_settings);
         let id = &self.original.id;
 
+        let was_uploaded = command.source.is_some() && !command.origin.uses_code_snapshot();
+        named_paths::refuse_overwriting(&command, status, !was_uploaded)?;
+
         let mut report = source::restore(
             client,
             &mut command,
@@ -143,6 +147,9 @@ impl RerunRequest<'_> {
         )
         .await?;
         report.warnings.splice(..0, ambiguity_warnings);
+        if let Some(original_run) = &mut origin.repeats {
+            original_run.uses_code_snapshot = command.source.is_some() && !was_uploaded;
+        }
 
         remove_scheduler_tags(&mut command.tags);
         Ok((CommandSpec { experiment: Some(self.experiment), origin, ..command }, report))
@@ -192,6 +199,7 @@ fn build_origin(original: &Run, status: &JobStatus, channels: &BTreeMap<String, 
         data: data.map(|data| (data.name.clone(), data.digest.clone())).collect(),
         packages: original.packages_digest().map(str::to_owned),
         image: status.provenance.image.clone(),
+        uses_code_snapshot: false,
     };
     Origin {
         git: original.git().cloned().map(Box::new),

@@ -1,10 +1,10 @@
 //! Keeps a rerun from changing the user's folder, and saves the files that it writes as output.
 //!
 //! A rerun of changed code works in a copy of that code, with links to the other files of the
-//! user's folder. An overlay on that folder catches the writes through these links, and the folders
-//! that the user's own symlinks lead to get overlays too. If the host allows no overlay, copies
-//! replace the links. A project's user who cannot write to the folder needs neither. A symlink that
-//! can be protected in neither way refuses the rerun.
+//! user's folder. An overlay on that folder catches the writes through these links and by absolute
+//! path, and the folders that the user's own symlinks lead to get overlays too. If the host allows
+//! no overlay, copies replace the links. A project's user who cannot write to the folder needs
+//! neither. A symlink or path that can be protected in neither way refuses the rerun.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File, Metadata};
@@ -34,6 +34,8 @@ const MAX_START_BYTES: u64 = 256 << 20;
 const MAX_COPIED_BYTES: u64 = 4 << 30;
 /// Folders outside the user's folder are searched for further symlinks up to this many entries.
 const MAX_LINKED_ENTRIES: usize = 2_000_000;
+/// Linux follows no longer chain of symlinks.
+const MAX_LINK_CHAIN: usize = 40;
 /// Folders that a program does not write through, and whose symlinks are not followed.
 const UNSEARCHED_FOLDERS: [&str; 2] = [".git", ".cohort"];
 /// Files that mark a build cache or a virtual environment.
@@ -53,6 +55,12 @@ pub(crate) struct RerunFolders {
     /// Whether the process runs as its project's user, for whom the project's folders are read-only.
     #[serde(default)]
     pub(crate) is_jailed: bool,
+    /// Whether the working folder stands for the user's folder, even if it has no link to it.
+    #[serde(default)]
+    pub(crate) uses_code_snapshot: bool,
+    /// Whether an argument or a variable has the absolute path of the user's folder.
+    #[serde(default)]
+    pub(crate) is_folder_named: bool,
 }
 
 /// What a process found when it started.
@@ -72,6 +80,15 @@ impl RerunFolders {
     /// The name of `changes_dir` in the folder of a process's overlays.
     pub(crate) const CHANGES_DIR: &str = "rerun";
 
+    /// Returns whether one of `words` has the absolute path of `folder`, or of something in it.
+    pub(crate) fn is_named_in<'a>(
+        folder: &Path,
+        mut words: impl Iterator<Item = &'a String>,
+    ) -> bool {
+        let prefix = format!("{}/", folder.display());
+        words.any(|word| format!("{word}/").contains(&prefix))
+    }
+
     /// Protects the user's folder from this process, and records the working folder's state.
     pub(super) fn enter(&self) -> io::Result<()> {
         // Another process on this host may be replacing the links.
@@ -81,16 +98,29 @@ impl RerunFolders {
         let links = self.find_links();
         let is_read_only = self.is_jailed && !is_writable(&self.user_folder);
         let mut linked_folders = Vec::new();
-        if !is_read_only && !links.is_empty() {
+        if !is_read_only && (self.uses_code_snapshot || !links.is_empty()) {
             let targets = self.find_link_targets(&links, MAX_LINKED_ENTRIES)?;
             if self.mount_overlay(&self.user_folder, &self.changes_dir)? {
                 linked_folders = self.protect_link_targets(&targets)?;
             } else {
+                self.refuse_named_folder()?;
                 refuse_writable_folders(&targets)?;
                 self.replace_with_copies(&links, MAX_COPIED_BYTES)?;
             }
         }
         self.record_start(linked_folders)
+    }
+
+    /// Fails if the program gets an absolute path into the user's folder, which no copy protects.
+    fn refuse_named_folder(&self) -> io::Result<()> {
+        if !self.is_folder_named || !is_writable(&self.user_folder) {
+            return Ok(());
+        }
+        Err(io::Error::other(
+            "this host allows no overlay mount, so the rerun could change your folder through the \
+             absolute path in an argument or a variable; expected a relative path: give one with \
+             --set",
+        ))
     }
 
     /// Returns the relative paths of the links into the user's folder.
@@ -130,24 +160,27 @@ impl RerunFolders {
         let Ok(folder) = self.user_folder.canonicalize() else { return Ok(Vec::new()) };
         let shared_dirs = self.shared_dirs();
         let unhideable_dirs = self.unhideable_dirs();
-        let temp_dir = std::env::temp_dir().canonicalize().unwrap_or_default();
 
         let mut targets: BTreeSet<PathBuf> = BTreeSet::new();
         let mut remaining_entries = max_entries;
         let mut pending_links = Vec::from_iter(links.iter().map(|name| folder.join(name)));
         while let Some(link) = pending_links.pop() {
-            let Ok(target) = link.canonicalize() else { continue };
-            let is_shared =
-                target == temp_dir || shared_dirs.iter().any(|dir| target.starts_with(dir));
+            let Some(target) = resolve_for_writing(&link) else { continue };
+            let is_shared = shared_dirs.iter().any(|dir| target.starts_with(dir));
             if is_shared || target.ancestors().any(|path| targets.contains(path)) {
                 continue;
             }
 
             let is_outside = !target.starts_with(&folder);
-            let hidden_dir = unhideable_dirs.iter().find(|dir| dir.starts_with(&target));
+            // Only a mount on its folder can cover a file that does not exist yet.
+            let covered = target.parent().filter(|_| !target.exists()).unwrap_or(target.as_path());
+            let hidden_dir = unhideable_dirs.iter().find(|dir| dir.starts_with(covered));
             if is_outside && let Some(hidden_dir) = hidden_dir {
-                let found = format!("contains `{}`", hidden_dir.display());
-                return Err(unprotected_link_error(&link, &target, &found));
+                let found = match hidden_dir.as_path() == covered {
+                    true => "is shared with other programs".to_owned(),
+                    false => format!("contains `{}`", hidden_dir.display()),
+                };
+                return Err(unprotected_link_error(&link, covered, &found));
             }
 
             let limit = if is_outside { remaining_entries } else { usize::MAX };
@@ -191,7 +224,7 @@ impl RerunFolders {
         for target in targets {
             if target.is_dir() {
                 paths.insert(target.clone());
-            } else if target.is_file() {
+            } else if target.is_file() || !target.exists() {
                 let parent = target.parent().filter(|parent| can_cover(parent));
                 paths.insert(parent.unwrap_or(target.as_path()).to_path_buf());
             }
@@ -355,6 +388,24 @@ impl RerunFolders {
     }
 }
 
+/// Returns the path that a write to `link` would change. For a dangling symlink, that is the file
+/// that it would create. Returns `None` if the write would fail.
+fn resolve_for_writing(link: &Path) -> Option<PathBuf> {
+    if let Ok(target) = link.canonicalize() {
+        return Some(target);
+    }
+
+    let mut path = link.to_owned();
+    for _ in 0..MAX_LINK_CHAIN {
+        let parent = path.parent()?.canonicalize().ok()?;
+        match fs::read_link(&path) {
+            Ok(target) => path = parent.join(target),
+            Err(_) => return is_writable(&parent).then_some(parent.join(path.file_name()?)),
+        }
+    }
+    None
+}
+
 /// Returns the symlinks below `root`, and the number of entries that it searched. Returns `None` if
 /// there are more than `max_entries`. Reads no file's metadata, because a dataset may have millions.
 fn find_symlinks(
@@ -484,6 +535,8 @@ mod tests {
             changes_dir,
             passthrough_dirs,
             is_jailed: false,
+            uses_code_snapshot: true,
+            is_folder_named: false,
         })
     }
 
@@ -564,6 +617,51 @@ mod tests {
         symlink("../..", folders.user_folder.join("data/parent"))?;
         let error = folders.find_link_targets(&links, 1).expect_err("a parent");
         assert!(error.to_string().contains("data/parent"), "{error}");
+        Ok(())
+    }
+
+    #[test]
+    fn the_folder_of_a_dangling_symlinks_target_is_covered() -> io::Result<()> {
+        let temp_dir = tempfile::tempdir()?;
+        let root = temp_dir.path().canonicalize()?;
+        let folders = linked_folders(&root)?;
+        fs::create_dir(root.join("results"))?;
+        let data = folders.user_folder.join("data");
+        symlink("../../results/new.csv", data.join("dangling"))?;
+        symlink("dangling", data.join("chain"))?;
+        symlink("cycle", data.join("cycle"))?;
+        symlink("new.csv", data.join("inside"))?;
+        symlink(root.join("missing/new.csv"), data.join("unwritable"))?;
+
+        let targets = folders.find_link_targets(&folders.find_links(), MAX_LINKED_ENTRIES)?;
+        assert_eq!(targets, [root.join("results/new.csv")]);
+        assert_eq!(folders.choose_mount_points(&targets), [root.join("results")]);
+        Ok(())
+    }
+
+    #[test]
+    fn a_symlink_that_would_need_a_mount_on_the_temporary_folder_is_refused() -> io::Result<()> {
+        let shared_dir = std::env::temp_dir().canonicalize()?;
+        for target in [shared_dir.clone(), shared_dir.join("cohort-missing-result.csv")] {
+            let root = tempfile::tempdir()?;
+            let folders = linked_folders(root.path())?;
+            symlink(target, folders.user_folder.join("data/scratch"))?;
+            let result = folders.find_link_targets(&folders.find_links(), MAX_LINKED_ENTRIES);
+            let error = result.expect_err("unprotected");
+            assert!(error.to_string().contains("data/scratch"), "{error}");
+        }
+        Ok(())
+    }
+
+    #[test]
+    fn without_an_overlay_an_absolute_path_into_the_folder_is_refused() -> io::Result<()> {
+        let root = tempfile::tempdir()?;
+        let mut folders = linked_folders(root.path())?;
+        for (suffix, is_refused) in [("", true), ("/log.txt", true), ("-2/log.txt", false)] {
+            let words = [format!("--out={}{suffix}", folders.user_folder.display())];
+            folders.is_folder_named = RerunFolders::is_named_in(&folders.user_folder, words.iter());
+            assert_eq!(folders.refuse_named_folder().is_err(), is_refused, "{suffix}");
+        }
         Ok(())
     }
 

@@ -92,14 +92,17 @@ impl UserFolder<'_> {
                 && !may_be_secret(self.root, path);
         }
 
-        let is_tool_folder = TOOL_FOLDER_MARKERS.iter().any(|marker| path.join(marker).exists());
         let is_store = path.canonicalize().is_ok_and(|it| Some(it) == self.store_folder);
-        if is_tool_folder || is_store || path.is_symlink() {
+        if is_tool_folder(path) || is_store || path.is_symlink() {
             return false;
         }
         let mut entries = path.read_dir().into_iter().flatten().flatten();
         entries.any(|entry| self.has_newer_file(&entry.path()))
     }
+}
+
+pub(super) fn is_tool_folder(path: &Path) -> bool {
+    TOOL_FOLDER_MARKERS.iter().any(|marker| path.join(marker).exists())
 }
 
 #[cfg(test)]

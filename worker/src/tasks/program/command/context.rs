@@ -154,8 +154,12 @@ impl CommandContext<'_> {
         let mut passthrough_dirs = self.passthrough_dirs();
         // The program's own clients find the cluster through its folder.
         passthrough_dirs.extend(folders.root().ancestors().nth(2).map(Path::to_owned));
+        let user_folder = spec.folder.clone()?;
+        let words = spec.argv.iter().skip(1).chain(spec.environment.values());
         Some(RerunFolders {
-            user_folder: spec.folder.clone()?,
+            is_folder_named: RerunFolders::is_named_in(&user_folder, words),
+            uses_code_snapshot: spec.origin.uses_code_snapshot(),
+            user_folder,
             source_dir: folders.source_dir(&self.task.workload),
             changes_dir: folders.overlays_dir(self.task).join(RerunFolders::CHANGES_DIR),
             passthrough_dirs,
