@@ -24,7 +24,7 @@ pub const MODULE: &str = "flows";
 /// The name of the channel with the main table.
 pub const SOURCE_CHANNEL: &str = "source";
 /// The environment variable that passes the flow to the Python module.
-pub const FLOW_VARIABLE: &str = "COHORT_FLOW";
+pub(crate) const FLOW_VARIABLE: &str = "COHORT_FLOW";
 /// The environment variable that is set if a flow asks for plain files, even those of a Delta or
 /// Iceberg table.
 pub const PLAIN_FILES_VARIABLE: &str = "COHORT_PLAIN_FILES";
@@ -367,13 +367,6 @@ fn real_input_paths(input: &str) -> BTreeSet<PathBuf> {
     real_paths
 }
 
-/// Returns whether the value of [`FLOW_VARIABLE`] is a flow with the rules of an earlier release.
-/// Release a4043d3 stored no `reading`.
-pub fn has_earlier_rules(flow_json: &str) -> bool {
-    serde_json::from_str::<Value>(flow_json)
-        .is_ok_and(|flow| flow.get("reading").is_none_or(|reading| *reading == STORED_READING))
-}
-
 /// Returns whether writing `output_file` would replace an existing file at or below one of an
 /// input's `real_paths`.
 fn replaces_local_input(output_file: &str, real_paths: &BTreeSet<PathBuf>) -> bool {
@@ -400,17 +393,4 @@ fn paths_in_folder(input: &str, real_paths: &BTreeSet<PathBuf>, folder: &str) ->
         path.strip_prefix(real_folder).ok()?.to_str().map(str::to_owned)
     });
     written.into_iter().chain(resolved).collect()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_stored_flows_have_earlier_rules() {
-        assert!(has_earlier_rules(r#"{"source": {}}"#));
-        assert!(has_earlier_rules(r#"{"source": {}, "reading": 2}"#));
-        assert!(!has_earlier_rules(r#"{"source": {"legacy": true}, "reading": 3}"#));
-        assert!(!has_earlier_rules(""));
-    }
 }

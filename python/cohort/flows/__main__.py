@@ -165,7 +165,7 @@ def main() -> None:
     environment = os.environ
     flow = json.loads(environment["COHORT_FLOW"])
     # Schedules and pipelines stored by release a4043d3 have no `reading` key.
-    flow = flow if "reading" in flow else {**with_legacy_reading(flow), "is_stored": True}
+    flow = flow if "reading" in flow else with_legacy_reading(flow)
 
     channels = {
         name: environment.get(f"CLUSTER_DATA_{name.upper()}") for name in source_settings(flow)

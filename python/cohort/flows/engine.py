@@ -72,7 +72,6 @@ def read_source(
             raise InputError("its files are missing")
 
         options["mentions"] = json.dumps(flow)
-        options["is_stored"] = flow.get("reading") == STORED_READING or "is_stored" in flow
         frame = read(db, path or options["uri"], options, limit)
         if not frame.rows:
             raise InputError("it has no rows")

@@ -53,7 +53,7 @@ def read(
     """Reads up to `limit` rows from a file, a folder or the URI of a server.
 
     `options` has the keys of a flow's `[source]` section, plus `mentions`, a string that contains the names of the
-    columns in use, and `is_stored`, which is true for a flow from an earlier release.
+    columns in use.
     """
     options = options or {}
     reader_options = {
@@ -81,11 +81,9 @@ def read(
             raise InputError(
                 f"{format_value(source.name)} is not a database: remove `table` and `query`"
             )
+        elif "format" not in options and (problem := plain_reading_problem(source)):
+            raise InputError(problem)
         else:
-            if "format" not in options and (problem := plain_reading_problem(source)):
-                if not options.get("is_stored"):
-                    raise InputError(problem)
-                source_notes = [problem]
             root = source if source.is_dir() else source.parent
 
         parquet_types = read_parquet_types(db, files)

@@ -584,33 +584,6 @@ def test_a_folder_with_several_splits_is_read_only_on_request(tmp_path: Path) ->
     assert run(stored_flow, paths, tmp_path / "output", tmp_path / "model")["rows"]["data"] == 3
 
 
-@pytest.mark.parametrize("source", ["orders", "orders/year=2024"])
-def test_only_a_stored_flow_reads_the_plain_files_of_a_table(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, source: str
-) -> None:
-    for folder in ("orders/_delta_log", "orders/year=2024", "output", "model"):
-        (tmp_path / folder).mkdir(parents=True)
-    (tmp_path / "orders/year=2024/part-0.csv").write_text("a,b\n1,2\n")
-    paths = {"source": tmp_path / source}
-    output, model = tmp_path / "output", tmp_path / "model"
-
-    for settings in ({}, {"legacy": True}):
-        with pytest.raises(InputError, match="is a Delta table"):
-            run({"source": settings, "reading": 3}, paths, output, model)
-
-    report = run({"source": {}, "reading": 2}, paths, output, model)
-    assert report["rows"]["data"] == 1
-    assert "deleted and outdated rows" in json.dumps(report)
-
-    # Release a4043d3 stored no `reading`.
-    (output / "data.csv").unlink()
-    monkeypatch.setenv("COHORT_FLOW", json.dumps({"source": {}}))
-    for name, path in (("DATA_SOURCE", source), ("OUTPUT_DIR", "output"), ("MODEL_DIR", "model")):
-        monkeypatch.setenv(f"CLUSTER_{name}", str(tmp_path / path))
-    main()
-    assert (output / "data.csv").read_text().splitlines() == ["a,b", "1,2"]
-
-
 def test_a_mistake_beside_amounts_is_reported_as_it_is(flows):
     with pytest.raises(InputError, match=r"step 2 \(drop\): there is no column `x`"):
         flows.run(AMOUNTS, step("scale", columns=["price"]), step("drop", columns=["x"]))

@@ -24,7 +24,7 @@ use api::units::format_count;
 use nix::fcntl::{FcntlArg, FdFlag, fcntl};
 use nix::unistd::{getgid, getuid};
 use python::flow;
-use store::{ChannelError, ChannelListing, ChannelRequest, MOUNTS_FOLDER, scratch_dir};
+use store::{ChannelListing, ChannelRequest, MOUNTS_FOLDER, scratch_dir};
 
 use self::file_system::FileOwner;
 pub(crate) use self::file_system::create_fuse_mount;
@@ -51,12 +51,7 @@ pub(super) fn fetch_channels(plan: &ExecPlan) -> Result<FetchedInputs, ExecError
             on_progress: &|| (),
         };
         if reads_tables(plan) {
-            match request.refuse_part_of_table() {
-                Err(ChannelError::Invalid(problem)) if is_stored_flow(plan) => {
-                    eprintln!("warning: {problem}");
-                }
-                result => result?,
-            }
+            request.refuse_part_of_table()?;
         }
 
         let opt_ml = plan.opt_ml.as_ref();
@@ -90,13 +85,6 @@ fn reads_tables(plan: &ExecPlan) -> bool {
         || module.starts_with("monitor.")
         || is_set(DATA_FILES_VARIABLE);
     is_table_reader && !is_set(flow::PLAIN_FILES_VARIABLE)
-}
-
-/// Returns whether the program is a flow from an earlier release, which must keep its sources.
-fn is_stored_flow(plan: &ExecPlan) -> bool {
-    let flow_json = plan.environment.get(flow::FLOW_VARIABLE).cloned();
-    let flow_json = flow_json.or_else(|| std::env::var(flow::FLOW_VARIABLE).ok());
-    flow_json.is_some_and(|json| flow::has_earlier_rules(&json))
 }
 
 /// Mounts an overlay on each streamed channel, so that the program can write there.
