@@ -59,6 +59,23 @@ template <bool transposes> STANDIN_INLINE void ldmatrix(int line, unsigned& r0, 
     r0 = own.loaded[0], r1 = own.loaded[1], r2 = own.loaded[2], r3 = own.loaded[3];
 }
 
+// A warp's part of the product, which ends at once. The operands are the sums, four registers of `a`, and the descriptor of `b`,
+// as in CUTLASS's `GmmaDescriptor` with `LayoutType::INTERLEAVE` and `Major::K`.
+template <int adds, int a_sign, int b_sign, int transposes, class... T> static void wgmma(int line, T&... operands) {
+    static_assert(adds == 1 && a_sign == 1 && b_sign == 1 && !transposes, "the stand-in's wgmma only adds a plain product");
+    constexpr int count = sizeof...(T) - 5;
+    const void* const all[] = {&operands...};
+    auto sum = [&](int i) -> float& { return *(float*)all[i]; };
+    auto a = [&](int i) { return *(const unsigned*)all[count + i]; };
+    auto field = [&](int bit) { return (*(const unsigned long long*)all[count + 4] >> bit & 0x3fff) * 16; };
+    for (int i = 0; i < count; i += 4) {
+        unsigned b0, b1;
+        ldmatrix<false>(line, b0, b1, field(0) + threadIdx.x / 8 % 2 * field(16) + i / 4 * field(32) + threadIdx.x % 8 * 16);
+        mma(line, sum(i), sum(i + 1), sum(i + 2), sum(i + 3), a(0), a(1), a(2), a(3), b0, b1, sum(i), sum(i + 1), sum(i + 2), sum(i + 3));
+    }
+}
+template <unsigned pending> STANDIN_INLINE void wgmma_wait(int) {}
+
 template <unsigned fewest, unsigned bytes>
 STANDIN_INLINE void cp_async(int line, unsigned long long to, unsigned long long from, unsigned source_bytes = bytes) {
     static_assert(bytes >= fewest && (bytes == 4 || bytes == 8 || bytes == 16), "cp.async.ca copies 4, 8 or 16 bytes, and cp.async.cg 16");

@@ -138,7 +138,7 @@ EXPORT nvrtcResult nvrtcCompileProgram(nvrtcProgram program, int count, const ch
     bool fuses = true;
     for (int index = 0; index < count; index++) {
         std::string option = options[index];
-        auto is_named = [&](int number) { return option == text("--gpu-architecture=sm_%d", number); };
+        auto is_named = [&](int number) { return option == text("--gpu-architecture=sm_%d%s", number, number == 90 ? "a" : ""); };
         auto named = std::find_if(std::begin(ARCHITECTURES), std::end(ARCHITECTURES), is_named);
         if (named != std::end(ARCHITECTURES)) {
             target = *named;

@@ -37,6 +37,14 @@ static std::vector<Instruction> instructions() {
     for (auto [count, registers] : {std::pair{"x1", "{r},[s]"}, {"x2", "{r,r},[s]"}, {"x4", "{r,r,r,r},[s]"}})
         for (auto [mark, transposes] : {std::pair{"", "false"}, {".trans", "true"}})
             all.push_back({text("ldmatrix.sync.aligned.m8n8.%s%s.shared.b16", count, mark), registers, 75, "ldmatrix", transposes});
+    for (int columns : {32, 64}) {
+        std::string sums = "f";
+        for (int count = 1; count < columns / 2; count++) sums += ",f";
+        all.push_back({text("wgmma.mma_async.sync.aligned.m64n%dk16.f32.bf16.bf16", columns), "{" + sums + "},{r,r,r,r},l,n,n,n,n", 90, "wgmma"});
+    }
+    for (auto opcode : {"wgmma.fence.sync.aligned", "wgmma.commit_group.sync.aligned", "fence.proxy.async.shared::cta"})
+        all.push_back({opcode, "", 90, "nothing"});
+    all.push_back({"wgmma.wait_group.sync.aligned", "n", 90, "wgmma_wait"});
     for (auto [cache, fewest] : {std::pair{"ca", "4"}, {"cg", "16"}})
         for (auto prefetch : {"", ".L2::128B"})
             for (auto operands : {"[s],[l],n", "[s],[l],n,r"})

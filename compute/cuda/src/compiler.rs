@@ -138,7 +138,9 @@ impl Compiler {
         let name = to_c_string(source.name);
         let full_source =
             to_c_string(&format!("{}#line 1 \"{}\"\n{}", prelude(), source.name, source.code()));
-        let target = format!("--gpu-architecture=sm_{architecture}");
+        // Only `sm_90a` has `wgmma`, and every GPU of sm_90 runs it.
+        let suffix = if architecture == 90 { "a" } else { "" };
+        let target = format!("--gpu-architecture=sm_{architecture}{suffix}");
         let options: Vec<CString> = [&[target.as_str()][..], &COMPILE_OPTIONS, extra_options]
             .concat()
             .into_iter()

@@ -10,12 +10,14 @@ use super::product::ActivationRows;
 use crate::HeadLayout;
 
 macro_rules! paged {
-    ($size:literal) => {
+    ($size:literal, $warpgroups:literal, $suffix:literal) => {
         Source {
-            name: concat!("paged_attention.cu<", $size, ">"),
+            name: concat!("paged_attention.cu<", $size, $suffix, ">"),
             text: concat!(
                 "#define SIZE ",
                 $size,
+                "\n#define WARPGROUPS ",
+                $warpgroups,
                 "\n#line 1\n",
                 include_str!("paged_attention.cu")
             ),
@@ -24,8 +26,24 @@ macro_rules! paged {
 }
 
 /// The head sizes that have kernels for tensor cores, and those kernels.
-pub(super) const FAST_HEAD_DIMS: [usize; 2] = [64, 128];
-pub(super) static FAST_SOURCES: [Source; 2] = [paged!(64), paged!(128)];
+const FAST_HEAD_DIMS: [usize; 2] = [64, 128];
+pub(super) static FAST_SOURCES: [Source; 2] = [paged!(64, 0, ""), paged!(128, 0, "")];
+/// The same kernels with `wgmma` for prompts, and the one architecture that has it.
+pub(super) static WARPGROUP_SOURCES: [Source; 2] =
+    [paged!(64, 1, ", wgmma"), paged!(128, 1, ", wgmma")];
+const WARPGROUP_ARCHITECTURE: u32 = 90;
+
+/// Returns the kernels for tensor cores that suit a GPU and a head size, the fastest first.
+pub(super) fn find_fast_sources(architecture: u32, head_dim: usize) -> Vec<&'static Source> {
+    match (architecture, FAST_HEAD_DIMS.iter().position(|it| *it == head_dim)) {
+        (WARPGROUP_ARCHITECTURE, Some(index)) => {
+            vec![&WARPGROUP_SOURCES[index], &FAST_SOURCES[index]]
+        }
+        // bf16 tensor cores need sm_80 (Ampere).
+        (80.., Some(index)) => vec![&FAST_SOURCES[index]],
+        _ => Vec::new(),
+    }
+}
 
 /// A *tile* is the queries of one thread block. These three constants must match `layer.cu`.
 const PLAIN_TILE_QUERIES: usize = 8;

@@ -2,7 +2,7 @@
 
 use cuda::{Buffer, Gpu};
 
-use super::attention::{FAST_HEAD_DIMS, FAST_SOURCES};
+use super::attention::find_fast_sources;
 use super::check::verify_fast_attention;
 use super::network::GpuNetwork;
 use super::plan::StepPlan;
@@ -20,12 +20,11 @@ impl Model {
     /// weights. GPU failures unwind, both here and in each step: see [`cuda::catch`].
     pub fn into_gpu_backend(self, gpu: Gpu) -> Box<dyn Backend> {
         let head_dim = self.heads.head_dim;
-        // bf16 tensor cores need sm_80 (Ampere).
-        let has_tensor_cores = gpu.properties().architecture >= 80 && !self.has_f32_weights();
-        let index = FAST_HEAD_DIMS.iter().position(|it| has_tensor_cores && *it == head_dim);
-        let fast_attention = index.map(|index| &FAST_SOURCES[index]).filter(|source| {
-            gpu.validate_kernel(source.name, || verify_fast_attention(gpu, head_dim, source))
-        });
+        let sources = find_fast_sources(gpu.properties().architecture, head_dim);
+        let fast_attention =
+            sources.into_iter().filter(|_| !self.has_f32_weights()).find(|source| {
+                gpu.validate_kernel(source.name, || verify_fast_attention(gpu, head_dim, source))
+            });
         Box::new(GpuBackend::new(gpu, self, fast_attention))
     }
 }

@@ -190,6 +190,12 @@ mod tests {
     }
 
     #[test]
+    fn fast_attention_without_wgmma_matches_the_cpu() {
+        let source = crate::gpu::attention::find_fast_sources(80, 128)[0];
+        assert_eq!(verify_fast_attention(cuda::testing::mock_gpu(), 128, source), Ok(()));
+    }
+
+    #[test]
     fn sequence_with_more_key_spans_than_splits_matches_the_cpu() {
         let model_spec = RandomModelSpec::new(
             WeightFormat::F32,

@@ -15,5 +15,6 @@ pub use check::{CHECKED_FORMATS, FormatCheckError, check_format};
 /// Returns all kernel source files.
 pub fn sources() -> impl Iterator<Item = &'static cuda::Source> {
     let sources = network::SOURCES.iter().chain(&product::SOURCES);
-    sources.chain(&attention::FAST_SOURCES).chain([&cublas::THIN_SOURCE, &sampling::SOURCE])
+    let sources = sources.chain(&attention::FAST_SOURCES).chain(&attention::WARPGROUP_SOURCES);
+    sources.chain([&cublas::THIN_SOURCE, &sampling::SOURCE])
 }
