@@ -25,6 +25,7 @@ LOADS: list[tuple[int, dict[str, float], float | None]] = [
     (32, {}, None),
     (128, {}, 15_000),
     (128, {"temperature": 0.8, "top_p": 0.9}, 13_000),
+    (128, {"stream": True}, 15_000),
 ]
 
 
@@ -39,20 +40,24 @@ class Client:
         return [self.generator.choices(range(self.vocabulary - 1), k=length) for _ in range(count)]
 
     def complete(self, prompt: list[int], tokens: int, **settings: Any) -> Any:
-        body = {"model": "default", "prompt": prompt, "max_tokens": tokens, "ignore_eos": True}
+        body: dict[str, Any] = {"model": "default", "prompt": prompt, "max_tokens": tokens}
+        if settings.get("stream"):
+            body["stream_options"] = {"include_usage": True}
         request = urllib.request.Request(
             f"{self.url}/v1/completions",
-            json.dumps(body | {"temperature": 0} | settings).encode(),
+            json.dumps(body | {"ignore_eos": True, "temperature": 0} | settings).encode(),
             {"Content-Type": "application/json"},
         )
         try:
             with OPENER.open(request, timeout=60) as response:
-                answer = json.load(response)
+                text = response.read()
         except urllib.error.HTTPError as error:
             raise BenchError(f"the server returns {error.code}: {error.read().decode()}") from None
+        # The usage is in a stream's last event before `[DONE]`.
+        answer = json.loads(text.split(b"\ndata: ")[-2] if settings.get("stream") else text)
         if answer["usage"]["completion_tokens"] != tokens:
             raise BenchError(f"the answer has {answer['usage']}, expected {tokens} new tokens")
-        return answer["choices"][0]
+        return answer["choices"]
 
     def complete_all(self, prompts: list[list[int]], tokens: int, **settings: Any) -> list[Any]:
         with ThreadPoolExecutor(len(prompts)) as pool:

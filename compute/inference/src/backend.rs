@@ -67,7 +67,7 @@ pub trait Backend: Send {
     /// CPUs are used.
     fn reserve_cache(&mut self, cache_bytes: usize, threads: usize);
 
-    /// Returns the number of cache pages. Pages are numbered from 0 and allocated on first write.
+    /// Returns the number of cache pages. Pages are numbered from 0 and allocated as needed.
     fn page_count(&self) -> usize;
 
     /// Returns the GPU memory currently available to the cache, or `None` on the CPU. The budget

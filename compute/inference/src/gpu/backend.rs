@@ -1,5 +1,7 @@
 //! The [`Backend`] for a GPU: the KV cache, and each step's logits and tokens.
 
+use std::iter::repeat_with;
+
 use cuda::{Buffer, Gpu};
 
 use super::attention::find_fast_sources;
@@ -8,7 +10,7 @@ use super::network::GpuNetwork;
 use super::plan::StepPlan;
 use super::sampling::{self, draw_tokens};
 use crate::backend::DEFAULT_PREFILL_ROWS;
-use crate::{Backend, CacheBudget, Draw, Model, Prediction, SequenceChunk};
+use crate::{Backend, CacheBudget, Draw, Model, PAGE_TOKENS, Prediction, SequenceChunk};
 
 /// The prompt tokens per step if cuBLASLt and the fast attention compute them. More are no faster.
 const FAST_PREFILL_ROWS: usize = 2048;
@@ -39,7 +41,7 @@ pub(super) struct GpuBackend {
     /// its pool, and so remains usable.
     peak_available_bytes: usize,
     page_count: usize,
-    /// Cache pages, allocated up to the highest index used so far.
+    /// Cache pages, allocated somewhat beyond the highest index used so far.
     cache: Vec<Buffer<u8>>,
     /// The rows of logits that the last step has downloaded.
     logits: Vec<f32>,
@@ -66,6 +68,23 @@ impl GpuBackend {
         }
     }
 
+    fn budget(&self) -> CacheBudget {
+        let max_bytes = self.peak_available_bytes;
+        CacheBudget {
+            max_bytes,
+            recommended_bytes: max_bytes.checked_sub(self.weight_bytes).unwrap_or(max_bytes) / 2,
+        }
+    }
+
+    /// Returns how many pages to allocate, so that the step after one that uses `used_pages` finds
+    /// its new pages ready. Spare pages never take the cache across a limit of its budget.
+    fn pages_for_next_step(&self, used_pages: usize) -> usize {
+        let CacheBudget { max_bytes, recommended_bytes } = self.budget();
+        let limits = [recommended_bytes, max_bytes].map(|bytes| bytes / self.page_bytes());
+        let limit = limits.into_iter().find(|limit| *limit >= used_pages).unwrap_or(used_pages);
+        (used_pages + self.prefill_rows() / PAGE_TOKENS).min(limit).min(self.page_count)
+    }
+
     /// Enqueues the forward pass, and passes its logits to `finish`.
     fn run<T>(&mut self, chunks: &[SequenceChunk<'_>], finish: impl FnOnce(Buffer) -> T) -> T {
         for chunk in chunks {
@@ -80,12 +99,22 @@ impl GpuBackend {
         // this function. The scheduler then discards its cached prefixes.
         let mut cache = std::mem::take(&mut self.cache);
         let highest_page = chunks.iter().flat_map(|chunk| chunk.pages).max();
-        let count = cache.len().max(highest_page.map_or(0, |&page| page as usize + 1));
+        let used_pages = highest_page.map_or(0, |&page| page as usize + 1);
         let head_dim = self.network.attention.heads.head_dim;
         let bytes = self.network.page_bytes(head_dim.next_multiple_of(8));
-        cache.resize_with(count, || self.gpu.alloc_uninit(bytes));
+        let allocate_page = || self.gpu.alloc_uninit::<u8>(bytes);
+        cache.resize_with(cache.len().max(used_pages), allocate_page);
 
-        let logits = self.network.forward(&StepPlan::new(&self.network.attention, chunks, &cache));
+        // The driver is slow to map new memory, so the cache grows while the GPU is busy.
+        let plan = StepPlan::new(&self.network.attention, chunks, &cache);
+        let logits = self.network.forward(&plan, || {
+            let count = self.pages_for_next_step(used_pages).saturating_sub(cache.len());
+            match cuda::catch(|| Vec::from_iter(repeat_with(allocate_page).take(count))) {
+                Ok(spare_pages) => cache.extend(spare_pages),
+                Err(cuda::Error::OutOfMemory { .. }) => {}
+                Err(error) => error.raise(),
+            }
+        });
         let result = finish(logits);
         // Without logits to read, the host would queue a whole prompt and delay new requests.
         self.gpu.wait();
@@ -122,11 +151,7 @@ impl Backend for GpuBackend {
         let reserve_bytes = STEP_RESERVE_BYTES + self.prefill_rows() * self.network.row_bytes();
         self.peak_available_bytes =
             self.peak_available_bytes.max(free_bytes - reserve_bytes.min(free_bytes / 2));
-        let max_bytes = self.peak_available_bytes;
-        Some(CacheBudget {
-            max_bytes,
-            recommended_bytes: max_bytes.checked_sub(self.weight_bytes).unwrap_or(max_bytes) / 2,
-        })
+        Some(self.budget())
     }
 
     fn prefill_rows(&self) -> usize {
@@ -180,5 +205,34 @@ impl Backend for GpuBackend {
             Prediction { logits, drawn_token }
         };
         is_downloaded.into_iter().zip(drawn_tokens).map(to_prediction).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::random_model::RandomModelSpec;
+    use crate::{HeadLayout, WeightFormat};
+
+    #[test]
+    fn a_step_allocates_the_pages_of_the_next_within_the_budget() {
+        let heads = HeadLayout { query_heads: 1, kv_heads: 1, head_dim: 8 };
+        let model = RandomModelSpec::new(WeightFormat::F32, heads).build();
+        let mut backend = GpuBackend::new(cuda::testing::mock_gpu(), model, None);
+        backend.weight_bytes = 0;
+        let page_bytes = backend.page_bytes();
+        let chunk =
+            SequenceChunk { tokens: &[1], position: 0, pages: &[2], adapter: None, logit_rows: 1 };
+
+        // The recommended size is half of the available pages.
+        let unlimited = 3 + DEFAULT_PREFILL_ROWS / PAGE_TOKENS;
+        for (reserved, available, expected) in
+            [(100, 100, unlimited), (5, 100, 5), (100, 12, 6), (100, 4, 4), (100, 0, 3)]
+        {
+            backend.reserve_cache(reserved * page_bytes, 1);
+            backend.peak_available_bytes = available * page_bytes;
+            backend.step(&[chunk]);
+            assert_eq!(backend.cache.len(), expected, "{reserved} of {available} pages");
+        }
     }
 }

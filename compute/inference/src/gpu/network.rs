@@ -278,8 +278,9 @@ impl GpuNetwork {
         }
     }
 
-    /// Enqueues a step, and returns its logits.
-    pub(super) fn forward(&self, plan: &StepPlan) -> Buffer {
+    /// Enqueues a step, and returns its logits. It then calls `while_running` before it frees the
+    /// step's buffers, so that what this allocates does not split up the next step's memory.
+    pub(super) fn forward(&self, plan: &StepPlan, while_running: impl FnOnce()) -> Buffer {
         let scratch = self.allocate_scratch(plan);
         let StepScratch { inputs, outputs, queries, partial_attention, .. } = &scratch;
         let hidden_state = &self.embed(plan, &scratch);
@@ -303,6 +304,7 @@ impl GpuNetwork {
             self.normalise(&self.norm, hidden_state, Some(plan.logit_rows.clone()), &final_rows);
             self.multiply(&self.lm_head, &final_rows, &logits, false);
         }
+        while_running();
         logits.view(0..final_rows.count * self.vocab_size())
     }
 }
