@@ -46,7 +46,7 @@ INLINE i64 row_start(int row, int classes) { return (i64)row * ((classes + PACK 
 // A warp has a contiguous part of a row, and each of its threads takes one pack in a turn. Packs with padding are left out.
 struct Share {
     int first_class, turns;
-    // The classes of each warp.
+    // The classes of a warp that has its full part.
     int warp_classes;
 
     __device__ __forceinline__ Share(int classes) {
@@ -61,7 +61,7 @@ struct Share {
 
     // Calls `use(turn, pack)` for the turns from `first` on, in order. Unlike `in_batches`, it also issues the last few loads together.
     template <class Use> __device__ __forceinline__ void each_pack(const real* x, int first, Use use) const {
-        constexpr int BATCH = sizeof(Reals) > 16 ? 2 : 4;
+        constexpr int BATCH = sizeof(Reals) > 16 ? 2 : 3;
 #pragma unroll 1
         for (; first < turns; first += BATCH) {
             Reals packs[BATCH];
@@ -158,33 +158,33 @@ KERNEL logit_rows(float* all, const real* logits, const int* targets, int classe
 // `logit_rows` and `logit_gradients` in one, for a rank that has all classes. A block has every gridDim.x-th row.
 //
 // A thread keeps its first packs in registers, so that the rest of all blocks' rows fits the L2 cache and each logit comes from
-// memory once. A register that has given its gradient loads the next row's pack, so that reads, writes and arithmetic overlap.
+// memory once. While it writes their gradients, it prefetches those of the next row, so that reads and arithmetic overlap.
 KERNEL logit_rows_and_gradients(float* all, real* logits, const int* targets, int classes, int rows) {
     // Before sm_80, a bf16 takes a whole register.
     constexpr int HELD = sizeof(Reals) == 16 && __CUDA_ARCH__ >= 800 ? 20 : 6;
     const Share own(classes);
-    // All or none: after a branch for each pack, the compiler would wait for the previous pack's load.
+    // All or none, which saves a branch for each pack.
     const int held_turns = own.turns >= HELD ? HELD : 0;
-    Reals held[HELD] = {};
 #define EACH_HELD(turn) if (held_turns > 0) _Pragma("unroll") for (int turn = 0; turn < HELD; turn++)
-    const real* next = logits + row_start(blockIdx.x, classes) + own.first_class;
-    EACH_HELD(turn) held[turn] = LOAD_PACK(next + Share::offset(turn));
 
     for (int row = blockIdx.x; row < rows; row += gridDim.x) {
         real* x = logits + row_start(row, classes);
+        const real* first = x + own.first_class;
+        Reals held[HELD];
+        EACH_HELD(turn) held[turn] = LOAD_PACK(first + Share::offset(turn));
 #pragma unroll 1
-        for (int turn = held_turns; turn < own.turns; turn++) prefetch(next + Share::offset(turn));
+        for (int turn = held_turns; turn < own.turns; turn++) prefetch(first + Share::offset(turn));
         Scan scan{targets[row]};
         EACH_HELD(turn) scan.add(own, turn, held[turn]);
         const Gradients gradients{x, own, read_row(x, own, scan, held_turns, classes), 1.0f};
         if (threadIdx.x == 0) ((Row*)all)[row] = gradients.whole;
 
         gradients.replace(held_turns, classes);
-        // After its last row, a block loads values that it never uses.
-        if (row + gridDim.x < rows) next += row_start(gridDim.x, classes);
+        // After its last row, a block prefetches that row again.
+        const real* next = first + (row + gridDim.x < rows ? row_start(gridDim.x, classes) : 0);
         EACH_HELD(turn) {
+            prefetch(next + Share::offset(turn));
             gradients.write(turn, held[turn]);
-            held[turn] = LOAD_PACK(next + Share::offset(turn));
         }
         gradients.correct_target(scan.target, classes);
     }

@@ -35,32 +35,53 @@ pub(super) struct Fp8Products {
     gradient: [Option<Matrix<u8>>; 2],
 }
 
+/// The quantised input and weight of a layer's forward product.
+pub(super) struct Fp8Factors {
+    x: Option<Matrix<u8>>,
+    weight_transposed: Option<Matrix<u8>>,
+}
+
+/// A few values whose largest magnitude is that of a whole matrix. The kernel that computes the
+/// matrix writes them, which saves a pass over it.
+pub(super) type Magnitudes = Buffer<bf16>;
+
+impl Fp8Factors {
+    /// Computes `out = x · weight`, plus the epilogue's terms.
+    pub(super) fn multiply<T: Element>(&self, out: &Buffer<T>, epilogue: Epilogue<T>) {
+        multiply([&self.x, &self.weight_transposed], out, epilogue, Summation::Fast);
+    }
+}
+
 impl Fp8Products {
-    /// Returns `x · weight + bias`, for a weight of `[inputs, outputs]`.
-    pub(super) fn forward(
+    /// Quantises a layer's input, and its weight of `[inputs, outputs]`.
+    pub(super) fn new(
         [x, weight]: [GpuValues; 2],
-        bias: Option<GpuValues>,
+        x_magnitudes: Option<Magnitudes>,
         [inputs, outputs]: [usize; 2],
         save_for_backward: bool,
-    ) -> (GpuValues, Self) {
+    ) -> (Self, Fp8Factors) {
         let [x, weight] = [x, weight].map(to_aligned_bf16);
-        let [x_straight, x_transposed] =
-            quantise(&x, inputs, &magnitudes(&x), Fp8Format::E4M3, [true, save_for_backward]);
+        let x_magnitudes = magnitudes(x_magnitudes.as_ref().unwrap_or(&x));
+        let [x, x_transposed] =
+            quantise(&x, inputs, &x_magnitudes, Fp8Format::E4M3, [true, save_for_backward]);
         let weight_magnitudes = magnitudes(&weight);
         let [_, weight_transposed] =
             quantise(&weight, outputs, &weight_magnitudes, Fp8Format::E4M3, [false, true]);
 
-        let out = x.gpu().alloc_uninit(x.len() / inputs * outputs);
-        let epilogue = Epilogue { bias: bias.map(GpuValues::into_bf16), ..Epilogue::NONE };
-        multiply([&x_straight, &weight_transposed], &out, epilogue, Summation::Fast);
-        (out.into(), Self { x_transposed, weight_magnitudes, gradient: [None, None] })
+        let products = Self { x_transposed, weight_magnitudes, gradient: [None, None] };
+        (products, Fp8Factors { x, weight_transposed })
     }
 
     /// Starts the backward pass with the gradient of the result.
-    pub(super) fn set_gradient(&mut self, gradient: GpuValues, outputs: usize) {
+    pub(super) fn set_gradient(
+        &mut self,
+        gradient: GpuValues,
+        gradient_magnitudes: Option<Magnitudes>,
+        outputs: usize,
+    ) {
         let gradient = to_aligned_bf16(gradient);
-        self.gradient =
-            quantise(&gradient, outputs, &magnitudes(&gradient), Fp8Format::E5M2, [true; 2]);
+        let largest = magnitudes(gradient_magnitudes.as_ref().unwrap_or(&gradient));
+        self.gradient = quantise(&gradient, outputs, &largest, Fp8Format::E5M2, [true; 2]);
     }
 
     pub(super) fn input_gradient(

@@ -27,27 +27,47 @@ INLINE float sigmoid(float x) { return fast_reciprocal(1.0f + fast_exp(-x)); }
 
 INLINE float gelu_sigmoid(float x) { return sigmoid(x * fmaf(x * x, SLOPE * CUBE, SLOPE)); }
 
+// Finds the largest magnitude among a kernel's results, which saves FP8 a pass over them.
+struct Magnitude {
+    float largest = 0.0f;
+
+    __device__ __forceinline__ void add(const float (&values)[PACK]) { EACH_IN_PACK(i) largest = fmaxf(largest, fabsf(values[i])); }
+
+    // Each warp writes its own, rounded as the results are. `magnitudes` may be null.
+    __device__ __forceinline__ void write(bf16* magnitudes) const {
+        if (!magnitudes) return;
+        const float of_warp = over_warp(largest, Largest());
+        if (threadIdx.x % 32 == 0) magnitudes[(blockIdx.x * blockDim.x + threadIdx.x) / 32] = of_warp;
+    }
+};
+
 template <class Function>
-INLINE void map_sums(real* out, const real* sums, const float* bias, int rows, int columns, int height, Function function) {
+INLINE void map_sums(real* out, bf16* magnitudes, const real* sums, const float* bias, int rows, int columns, int height, Function function) {
     const Strip s = own_strip(rows, columns, height);
     const Floats shift = LOAD_OPTIONAL_PACK(bias, s.column);
+    Magnitude magnitude;
     in_batches<4>(s.first, s.end, [&](int row) { return LOAD_PACK(sums + (i64)row * columns + s.column); }, [&](int row, const Reals& x) {
         float y[PACK];
         EACH_IN_PACK(i) y[i] = function(x[i] + shift[i]);
         store_pack(out + (i64)row * columns + s.column, y);
+        magnitude.add(y);
     });
+    magnitude.write(magnitudes);
 }
 
 // The three activations. `out` has `columns` columns, and `sums` has twice as many with SwiGLU. `bias` may be null.
-KERNEL add_bias(real* __restrict__ out, const real* __restrict__ sums, const float* __restrict__ bias, int rows, int columns, int height) {
-    map_sums(out, sums, bias, rows, columns, height, [](float x) { return x; });
+KERNEL add_bias(real* __restrict__ out, bf16* __restrict__ magnitudes, const real* __restrict__ sums, const float* __restrict__ bias,
+                int rows, int columns, int height) {
+    map_sums(out, magnitudes, sums, bias, rows, columns, height, [](float x) { return x; });
 }
 
-KERNEL gelu(real* __restrict__ out, const real* __restrict__ sums, const float* __restrict__ bias, int rows, int columns, int height) {
-    map_sums(out, sums, bias, rows, columns, height, [](float x) { return x * gelu_sigmoid(x); });
+KERNEL gelu(real* __restrict__ out, bf16* __restrict__ magnitudes, const real* __restrict__ sums, const float* __restrict__ bias,
+            int rows, int columns, int height) {
+    map_sums(out, magnitudes, sums, bias, rows, columns, height, [](float x) { return x * gelu_sigmoid(x); });
 }
 
-KERNEL swiglu(real* __restrict__ out, const real* __restrict__ sums, const float* __restrict__ bias, int rows, int columns, int height) {
+KERNEL swiglu(real* __restrict__ out, bf16* __restrict__ magnitudes, const real* __restrict__ sums, const float* __restrict__ bias,
+              int rows, int columns, int height) {
     struct Inputs {
         Reals gate, x;
     };
@@ -57,6 +77,7 @@ KERNEL swiglu(real* __restrict__ out, const real* __restrict__ sums, const float
         const real* gates = sums + (i64)row * 2 * columns + s.column;
         return Inputs{LOAD_PACK(gates), LOAD_PACK(gates + columns)};
     };
+    Magnitude magnitude;
     in_batches<4>(s.first, s.end, load, [&](int row, const Inputs& in) {
         float y[PACK];
         EACH_IN_PACK(i) {
@@ -64,18 +85,21 @@ KERNEL swiglu(real* __restrict__ out, const real* __restrict__ sums, const float
             y[i] = gate * sigmoid(gate) * (in.x[i] + shift[i]);
         }
         store_pack(out + (i64)row * columns + s.column, y);
+        magnitude.add(y);
     });
+    magnitude.write(magnitudes);
 }
 
 // The gradient of `sums`, from that of the activation. `parts` gets its sum over each strip, and may be null.
-KERNEL gelu_backward(real* __restrict__ to, float* __restrict__ parts, const real* __restrict__ upstream, const real* __restrict__ sums,
-                     const float* __restrict__ bias, int rows, int columns, int height) {
+KERNEL gelu_backward(real* __restrict__ to, bf16* __restrict__ magnitudes, float* __restrict__ parts, const real* __restrict__ upstream,
+                     const real* __restrict__ sums, const float* __restrict__ bias, int rows, int columns, int height) {
     struct Inputs {
         Reals upstream, x;
     };
     const Strip s = own_strip(rows, columns, height);
     const Floats shift = LOAD_OPTIONAL_PACK(bias, s.column);
     float total[PACK] = {};
+    Magnitude magnitude;
     auto load = [&](int row) {
         const i64 at = (i64)row * columns + s.column;
         return Inputs{LOAD_PACK(upstream + at), LOAD_PACK(sums + at)};
@@ -89,25 +113,29 @@ KERNEL gelu_backward(real* __restrict__ to, float* __restrict__ parts, const rea
             total[i] += dx[i];
         }
         store_pack(to + (i64)row * columns + s.column, dx);
+        magnitude.add(dx);
     });
+    magnitude.write(magnitudes);
     if (parts && s.first < rows) store_pack(parts + (i64)s.index * columns + s.column, total);
 }
 
 // Also writes the result of `swiglu` to `out` again, with the same bits, unless that is null.
-KERNEL swiglu_backward(real* __restrict__ to, float* __restrict__ parts, real* __restrict__ out, const real* __restrict__ upstream,
-                       const real* __restrict__ sums, const float* __restrict__ bias, int rows, int columns, int height) {
+KERNEL swiglu_backward(real* __restrict__ to, bf16* __restrict__ magnitudes, float* __restrict__ parts, real* __restrict__ out,
+                       const real* __restrict__ upstream, const real* __restrict__ sums, const float* __restrict__ bias, int rows,
+                       int columns, int height) {
     struct Inputs {
         Reals upstream, gate, x;
     };
     const Strip s = own_strip(rows, columns, height);
     const Floats gate_shift = LOAD_OPTIONAL_PACK(bias, s.column), shift = LOAD_OPTIONAL_PACK(bias, columns + s.column);
     float gate_total[PACK] = {}, total[PACK] = {};
+    Magnitude magnitude;
     auto load = [&](int row) {
         const real* gates = sums + (i64)row * 2 * columns + s.column;
         return Inputs{LOAD_PACK(upstream + (i64)row * columns + s.column), LOAD_PACK(gates), LOAD_PACK(gates + columns)};
     };
-    // Four rows of floats would not fit the registers.
-    in_batches<sizeof(real) == 2 ? 4 : 2>(s.first, s.end, load, [&](int row, const Inputs& in) {
+    // Four rows of floats would not fit the registers, nor four of bf16 from sm_100 on.
+    in_batches<(sizeof(real) == 2 && __CUDA_ARCH__ < 1000 ? 4 : 2)>(s.first, s.end, load, [&](int row, const Inputs& in) {
         float d_gate[PACK], dx[PACK], y[PACK];
         EACH_IN_PACK(i) {
             const float gate = in.gate[i] + gate_shift[i], sigma = sigmoid(gate), silu = gate * sigma;
@@ -121,7 +149,10 @@ KERNEL swiglu_backward(real* __restrict__ to, float* __restrict__ parts, real* _
         store_pack(gates, d_gate);
         store_pack(gates + columns, dx);
         if (out) store_pack(out + (i64)row * columns + s.column, y);
+        magnitude.add(d_gate);
+        magnitude.add(dx);
     });
+    magnitude.write(magnitudes);
     if (parts && s.first < rows) {
         parts += (i64)s.index * 2 * columns + s.column;
         store_pack(parts, gate_total);

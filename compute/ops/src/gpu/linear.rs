@@ -2,15 +2,16 @@
 
 use burn::backend::flex::FlexTensor;
 use cuda::{Argument, Buffer, Epilogue, Gpu, Grid};
+use half::bf16;
 
-use super::fp8::{self, Fp8Products};
-use super::memory::{find_recomputed, wrap_recomputable_tensor};
+use super::fp8::{self, Fp8Factors, Fp8Products, Magnitudes};
+use super::memory::{Byproducts, find_byproducts, wrap_tensor_with};
 use super::product::{MatmulOperand, matmul, matmul_onto, matmul_with};
 use super::sums::column_sums;
 use super::swiglu_output::{SwiGluOutput, SwiGluOutputSlot};
 use super::{
-    CheckCase, GpuValues, Kernels, PackedSources, packed, to_compute_values, to_f32_buffer,
-    to_gpu_values, wrap_tensor,
+    CheckCase, GpuValues, Kernels, PACK_LEN, PackedSources, packed, to_compute_values,
+    to_f32_buffer, to_gpu_values, wrap_tensor,
 };
 use crate::fused::{FusedOp, from_vec};
 use crate::linear::Activation;
@@ -21,6 +22,7 @@ pub(super) const SOURCE: PackedSources = packed!("linear.cu");
 const STRIP_ROWS: usize = 4;
 /// Strips whose sums are written out are longer, so that the sums add little traffic.
 const SUMMED_STRIP_ROWS: usize = 32;
+const THREADS: usize = 128;
 
 #[derive(Clone, Debug)]
 pub(crate) struct GpuLinear {
@@ -81,6 +83,26 @@ impl GpuLinear {
         }
     }
 
+    /// Returns the forward product in FP8, plus its bias or the residual.
+    fn fp8_sums(&self, factors: &Fp8Factors, bias: Option<GpuValues>) -> GpuValues {
+        let [rows, _, outputs] = self.sizes;
+        // For a result in f32, cuBLASLt would take the bias only in bf16.
+        if let Some(residual @ Epilogue { bias: None, .. }) = self.residual.clone() {
+            let out: Buffer = self.gpu.alloc_uninit(rows * outputs);
+            factors.multiply(&out, residual);
+            return out.into();
+        }
+
+        let out: Buffer<bf16> = self.gpu.alloc_uninit(rows * outputs);
+        factors.multiply(&out, Epilogue { addend: None, bias: bias.map(GpuValues::into_bf16) });
+        let sums = GpuValues::from(out);
+        let Some(Epilogue { addend: Some(residual), bias }) = self.residual.clone() else {
+            return sums;
+        };
+        let bias = bias.map(Buffer::into_aligned);
+        add_branch(&residual.into_aligned(), &sums, &bias, [rows, outputs]).into()
+    }
+
     fn input_gradient(&self, LinearState { products, weight, .. }: &LinearState) -> GpuValues {
         match products {
             Products::Plain { gradient, .. } => {
@@ -139,9 +161,15 @@ fn launch_strips_of(
     [rows, columns]: [usize; 2],
     arguments: &[&dyn Argument],
 ) {
-    let strips = rows.div_ceil(strip_rows) * (columns / kernels.pack_len);
+    let grid = Grid::new(warp_count(strip_rows, kernels, [rows, columns]) * 32 / THREADS, THREADS);
     let sizes: [&dyn Argument; 3] = [&rows, &columns, &strip_rows];
-    kernels.launch(name, Grid::new(strips.div_ceil(128), 128), &[arguments, &sizes].concat());
+    kernels.launch(name, grid, &[arguments, &sizes].concat());
+}
+
+/// Returns the warps of a launch. They fill whole blocks, and their [`Magnitudes`] whole packs.
+fn warp_count(strip_rows: usize, kernels: Kernels, [rows, columns]: [usize; 2]) -> usize {
+    let strips = rows.div_ceil(strip_rows) * (columns / kernels.pack_len);
+    strips.div_ceil(32).next_multiple_of(PACK_LEN)
 }
 
 /// Returns `scale` times `columns` columns of a matrix with rows of `stride` values, from `first`.
@@ -192,21 +220,34 @@ pub(super) fn add_branch(
 /// Computes `activation(sums + bias)`. Returns the same buffer if there is nothing to do.
 pub(super) fn apply_activation(
     sums: &GpuValues,
-    [rows, outputs]: [usize; 2],
+    shape: [usize; 2],
     bias: &Option<Buffer>,
     activation: Activation,
 ) -> GpuValues {
+    apply_activation_with_magnitudes(sums, shape, bias, activation, false).0
+}
+
+fn apply_activation_with_magnitudes(
+    sums: &GpuValues,
+    [rows, outputs]: [usize; 2],
+    bias: &Option<Buffer>,
+    activation: Activation,
+    wants_magnitudes: bool,
+) -> (GpuValues, Option<Magnitudes>) {
     assert!(bias.as_ref().is_none_or(|bias| bias.len() == outputs), "a bias for each output");
     let (name, columns) = match activation {
-        Activation::None if bias.is_none() => return sums.clone(),
+        Activation::None if bias.is_none() => return (sums.clone(), None),
         Activation::None => ("add_bias", outputs),
         Activation::Gelu => ("gelu", outputs),
         Activation::SwiGlu => ("swiglu", outputs / 2),
     };
 
     let out = sums.uninit_like(rows * columns);
-    launch_strips(sums.kernels(&SOURCE, &[columns]), name, [rows, columns], &[&out, sums, bias]);
-    out
+    let kernels = sums.kernels(&SOURCE, &[columns]);
+    let magnitudes: Option<Magnitudes> = wants_magnitudes
+        .then(|| sums.gpu().alloc_uninit(warp_count(STRIP_ROWS, kernels, [rows, columns])));
+    launch_strips(kernels, name, [rows, columns], &[&out, &magnitudes, sums, bias]);
+    (out, magnitudes)
 }
 
 /// Backpropagates through [`apply_activation`] in at most one launch. `upstream` is in the GPU's
@@ -214,10 +255,22 @@ pub(super) fn apply_activation(
 /// gradient for [`column_sums`].
 pub(super) fn activation_backward(
     upstream: GpuValues,
-    [rows, outputs]: [usize; 2],
+    shape: [usize; 2],
     activation_input: Option<ActivationInput>,
     has_bias: bool,
 ) -> (GpuValues, Option<Buffer>) {
+    let (gradient, _, bias_partials) =
+        activation_backward_with_magnitudes(upstream, shape, activation_input, has_bias, false);
+    (gradient, bias_partials)
+}
+
+fn activation_backward_with_magnitudes(
+    upstream: GpuValues,
+    [rows, outputs]: [usize; 2],
+    activation_input: Option<ActivationInput>,
+    has_bias: bool,
+    wants_magnitudes: bool,
+) -> (GpuValues, Option<Magnitudes>, Option<Buffer>) {
     let strip_rows = if has_bias { SUMMED_STRIP_ROWS } else { STRIP_ROWS };
     let bias_partials =
         has_bias.then(|| upstream.gpu().alloc_uninit(rows.div_ceil(strip_rows) * outputs));
@@ -231,16 +284,21 @@ pub(super) fn activation_backward(
         if has_bias {
             launch("strip_sums", &[&bias_partials, &upstream]);
         }
-        return (upstream, bias_partials);
+        return (upstream, None, bias_partials);
     };
     let gradient = sums.uninit_like(sums.len());
+    let magnitudes: Option<Magnitudes> = wants_magnitudes
+        .then(|| sums.gpu().alloc_uninit(warp_count(strip_rows, kernels, [rows, columns])));
     if activation == Activation::Gelu {
-        launch("gelu_backward", &[&gradient, &bias_partials, &upstream, &sums, &bias]);
+        launch("gelu_backward", &[&gradient, &magnitudes, &bias_partials, &upstream, &sums, &bias]);
     } else {
         let out = output_slot.and_then(|slot| slot.allocate(&upstream));
-        launch("swiglu_backward", &[&gradient, &bias_partials, &out, &upstream, &sums, &bias]);
+        launch(
+            "swiglu_backward",
+            &[&gradient, &magnitudes, &bias_partials, &out, &upstream, &sums, &bias],
+        );
     }
-    (gradient, bias_partials)
+    (gradient, magnitudes, bias_partials)
 }
 
 /// The inputs are `x`, the weight and an optional bias.
@@ -262,15 +320,13 @@ impl<const N: usize> FusedOp<N> for GpuLinear {
         };
 
         let widths = [input_width, outputs];
-        let (sums, products) = if !self.is_transposed && fp8::applies_to(gpu, widths) {
+        let uses_fp8 = !self.is_transposed && fp8::applies_to(gpu, widths);
+        let of_x = find_byproducts(&inputs[0]);
+        let (sums, products) = if uses_fp8 {
             let factors = [x, to_gpu_values(gpu, &weight)];
-            let (mut sums, products) =
-                Fp8Products::forward(factors, product_bias, widths, save_for_backward);
-            if let Some(Epilogue { addend: Some(residual), bias }) = self.residual.clone() {
-                let bias = bias.map(Buffer::into_aligned);
-                sums = add_branch(&residual.into_aligned(), &sums, &bias, [rows, outputs]).into();
-            }
-            (sums, Products::Fp8(products))
+            let (products, factors) =
+                Fp8Products::new(factors, of_x.magnitudes, widths, save_for_backward);
+            (self.fp8_sums(&factors, product_bias), Products::Fp8(products))
         } else {
             let x = MatmulOperand::new(x, input_width);
             let operand = self.weight_operand(&weight);
@@ -281,11 +337,17 @@ impl<const N: usize> FusedOp<N> for GpuLinear {
             } else {
                 matmul(&x, &operand, product_bias, outputs)
             };
-            let x = find_recomputed(&inputs[0]).map_or(SavedInput::Kept(x), SavedInput::Recomputed);
+            let x = of_x.recomputed.map_or(SavedInput::Kept(x), SavedInput::Recomputed);
             (sums, Products::Plain { x, gradient: None })
         };
 
-        let out = apply_activation(&sums, [rows, outputs], &activation_bias, activation);
+        let (out, magnitudes) = apply_activation_with_magnitudes(
+            &sums,
+            [rows, outputs],
+            &activation_bias,
+            activation,
+            uses_fp8,
+        );
         // GELU's output is kept: writing it again would be a larger share of the step.
         let recomputed = (save_for_backward && activation == Activation::SwiGlu)
             .then(|| SwiGluOutput::new(sums.clone(), [rows, outputs], activation_bias.clone()));
@@ -298,7 +360,8 @@ impl<const N: usize> FusedOp<N> for GpuLinear {
             bias_partials: None,
             weight_gradient_sum: None,
         };
-        (wrap_recomputable_tensor(&[rows, out.len() / rows], out, recomputed), saved)
+        let byproducts = Byproducts { recomputed, magnitudes };
+        (wrap_tensor_with(&[rows, out.len() / rows], out, byproducts), saved)
     }
 
     fn backward(
@@ -337,18 +400,19 @@ impl<const N: usize> FusedOp<N> for GpuLinear {
         // gradient, and only the matmul operands should stay in memory until then.
         self.residual = None;
         let upstream = std::mem::replace(gradient, from_vec(Vec::new(), &[0]));
-        let (gradient, bias_partials) = activation_backward(
+        let (gradient, magnitudes, bias_partials) = activation_backward_with_magnitudes(
             to_compute_values(self.gpu, &upstream),
             [rows, outputs],
             saved.activation_input.take(),
             // The third input, if present, is the bias.
             N == 3,
+            matches!(saved.products, Products::Fp8(_)),
         );
         match &mut saved.products {
             Products::Plain { gradient: slot, .. } => {
                 *slot = Some(MatmulOperand::new(gradient, outputs));
             }
-            Products::Fp8(products) => products.set_gradient(gradient, outputs),
+            Products::Fp8(products) => products.set_gradient(gradient, magnitudes, outputs),
         }
         saved.bias_partials = bias_partials;
     }
@@ -403,4 +467,35 @@ pub(super) fn check_cases() -> Vec<CheckCase> {
         all_cases.extend(cases.into_iter().map(|case| case.with_matmul().with_fp8(uses_fp8)));
     }
     all_cases
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::seeded_noise;
+
+    #[test]
+    fn magnitudes_have_the_largest_value_of_an_activation_and_of_its_gradient() {
+        let gpu = cuda::testing::mock_gpu();
+        let noise = |len: usize| {
+            let values = GpuValues::from(gpu.upload(&seeded_noise(&len.to_string(), len)));
+            GpuValues::from(values.into_bf16())
+        };
+        let largest =
+            |values: GpuValues| values.read().into_iter().map(|value| value.abs().to_bits()).max();
+
+        let shape @ [rows, outputs] = [133, 144];
+        for activation in [Activation::Gelu, Activation::SwiGlu] {
+            let sums = noise(rows * outputs);
+            let (out, magnitudes) =
+                apply_activation_with_magnitudes(&sums, shape, &None, activation, true);
+            let upstream = noise(out.len());
+            assert_eq!(largest(magnitudes.unwrap().into()), largest(out), "{activation:?}");
+
+            let input = ActivationInput::saved(sums, None, activation);
+            let (gradient, magnitudes, _) =
+                activation_backward_with_magnitudes(upstream, shape, input, true, true);
+            assert_eq!(largest(magnitudes.unwrap().into()), largest(gradient), "{activation:?}");
+        }
+    }
 }

@@ -17,13 +17,22 @@ use burn_std::{AccessError, AccessPolicy, AllocationController, AllocationProper
 use cuda::{Buffer, Gpu};
 
 use super::GpuValues;
+use super::fp8::Magnitudes;
 use super::swiglu_output::SwiGluOutput;
 use crate::fused::{as_slice, contiguous};
 
 /// Maps the address of a tensor's bytes to its GPU buffer. Entries never go stale, because of the
 /// weak reference. It prevents the address from being reused. It also makes burn move the bytes to
 /// a new address before mutating them on the host, so a modified tensor no longer finds the entry.
-type BufferRegistry = HashMap<usize, (Weak<Bytes>, GpuValues, Option<SwiGluOutput>)>;
+type BufferRegistry = HashMap<usize, (Weak<Bytes>, GpuValues, Byproducts)>;
+
+/// What the operation that computed a tensor leaves for the next one, besides the values.
+#[derive(Clone, Default)]
+pub(super) struct Byproducts {
+    /// What an operation may save in place of the values.
+    pub recomputed: Option<SwiGluOutput>,
+    pub magnitudes: Option<Magnitudes>,
+}
 
 static REGISTRY: LazyLock<Mutex<BufferRegistry>> = LazyLock::new(Mutex::default);
 static FALLBACK_COUNT: AtomicU64 = AtomicU64::new(0);
@@ -35,21 +44,21 @@ pub fn fallback_count() -> u64 {
 
 /// Wraps a GPU buffer in a tensor.
 pub(crate) fn wrap_tensor(shape: &[usize], buffer: impl Into<GpuValues>) -> FlexTensor {
-    wrap_recomputable_tensor(shape, buffer.into(), None)
+    wrap_tensor_with(shape, buffer.into(), Byproducts::default())
 }
 
-/// Like [`wrap_tensor`], with what an operation may save in place of the values.
-pub(super) fn wrap_recomputable_tensor(
+/// Like [`wrap_tensor`], with byproducts.
+pub(super) fn wrap_tensor_with(
     shape: &[usize],
     buffer: GpuValues,
-    recomputed: Option<SwiGluOutput>,
+    byproducts: Byproducts,
 ) -> FlexTensor {
     assert_eq!(buffer.len(), shape.iter().product::<usize>(), "the elements of {shape:?}");
 
     let bytes = Arc::new_cyclic(|bytes: &Weak<Bytes>| {
         let key = bytes.as_ptr().addr();
         let len = buffer.len() * size_of::<f32>();
-        lock_registry().insert(key, (bytes.clone(), buffer.clone(), recomputed));
+        lock_registry().insert(key, (bytes.clone(), buffer.clone(), byproducts));
         // SAFETY: the controller provides `len` initialised bytes.
         unsafe {
             Bytes::from_controller(
@@ -69,12 +78,14 @@ pub(crate) fn find_values(tensor: &FlexTensor) -> Option<GpuValues> {
     Some(lock_registry().get(&Arc::as_ptr(&bytes).addr())?.1.view(start..end))
 }
 
-/// Returns what an operation may save in place of a contiguous tensor's values, if anything.
-pub(super) fn find_recomputed(tensor: &FlexTensor) -> Option<SwiGluOutput> {
+/// Returns the byproducts of a contiguous tensor. A part of a tensor has none.
+pub(super) fn find_byproducts(tensor: &FlexTensor) -> Byproducts {
     let key = Arc::as_ptr(&tensor.data_arc()).addr();
-    let registry = lock_registry();
-    let (_, values, recomputed) = registry.get(&key)?;
-    recomputed.clone().filter(|_| tensor.layout().num_elements() == values.len())
+    lock_registry()
+        .get(&key)
+        .filter(|(_, values, _)| tensor.layout().num_elements() == values.len())
+        .map(|(_, _, byproducts)| byproducts.clone())
+        .unwrap_or_default()
 }
 
 /// Returns a tensor's elements on the GPU, uploading them if needed. To modify them in place, drop

@@ -23,13 +23,15 @@ INLINE Run own_run(const u64* table, int gradients, int each) {
     return Run{(const float*)entry[1] + first, (i64)entry[2] + first, left < each ? (int)left : each, __uint_as_float((unsigned)entry[4])};
 }
 
+// A thread has every blockDim.x-th element of a run.
+INLINE int own_count(const Run& run) { return (run.length - threadIdx.x + blockDim.x - 1) / blockDim.x; }
+
 // Squares are added as doubles, because they can be too large or too small for a float.
 KERNEL block_norms(float* norms, const u64* table, int gradients, int each) {
     const Run run = own_run(table, gradients, each);
     double sum = 0.0;
-    const int own_count = (run.length - threadIdx.x + blockDim.x - 1) / blockDim.x;
     auto load = [&](int turn) { return run.gradient[turn * blockDim.x + threadIdx.x]; };
-    in_batches<32>(0, own_count, load, [&](int, double g) { sum += g * g; });
+    in_batches<32>(0, own_count(run), load, [&](int, double g) { sum += g * g; });
     sum = over_block(sum, Sum());
     if (threadIdx.x == 0) norms[blockIdx.x] = (float)sqrt(sum);
 }
@@ -43,15 +45,22 @@ INLINE void set_weight(float* weights, bf16* copy, i64 copy_start, i64 at, float
 // Each operation is rounded as on the processor, so the bits are the same.
 KERNEL adamw(float* weights, bf16* copy, i64 copy_start, float* firsts, float* seconds, const u64* table, int gradients, int each, float scale, float rate, float beta1, float beta2, float inverse_root, float epsilon) {
     const Run run = own_run(table, gradients, each);
-    for (int i = threadIdx.x; i < run.length; i += blockDim.x) {
-        const i64 at = run.start + i;
-        const float g = run.gradient[i] * scale, w = weights[at];
-        const float m = firsts[at] * beta1 + g * (1.0f - beta1);
-        const float v = seconds[at] * beta2 + g * g * (1.0f - beta2);
+    struct Inputs {
+        float gradient, weight, first, second;
+    };
+    auto load = [&](int turn) {
+        const int i = turn * blockDim.x + threadIdx.x;
+        return Inputs{run.gradient[i], weights[run.start + i], firsts[run.start + i], seconds[run.start + i]};
+    };
+    in_batches<4>(0, own_count(run), load, [&](int turn, const Inputs& in) {
+        const i64 at = run.start + (turn * blockDim.x + threadIdx.x);
+        const float g = in.gradient * scale, w = in.weight;
+        const float m = in.first * beta1 + g * (1.0f - beta1);
+        const float v = in.second * beta2 + g * g * (1.0f - beta2);
         set_weight(weights, copy, copy_start, at, w * run.keep - m / (sqrtf(v) * inverse_root + epsilon) * rate);
         firsts[at] = m;
         seconds[at] = v;
-    }
+    });
 }
 
 // Without momentum, `firsts` is null.
