@@ -86,7 +86,12 @@ impl RerunFolders {
         mut words: impl Iterator<Item = &'a String>,
     ) -> bool {
         let prefix = format!("{}/", folder.display());
-        words.any(|word| format!("{word}/").contains(&prefix))
+        // The same text can also be the end of another path or of a URI.
+        let continues_path = |it: char| it.is_alphanumeric() || "._-~".contains(it);
+        words.any(|word| {
+            let text = format!("{word}/");
+            text.match_indices(&prefix).any(|(start, _)| !text[..start].ends_with(continues_path))
+        })
     }
 
     /// Protects the user's folder from this process, and records the working folder's state.
@@ -657,10 +662,17 @@ mod tests {
     fn without_an_overlay_an_absolute_path_into_the_folder_is_refused() -> io::Result<()> {
         let root = tempfile::tempdir()?;
         let mut folders = linked_folders(root.path())?;
-        for (suffix, is_refused) in [("", true), ("/log.txt", true), ("-2/log.txt", false)] {
-            let words = [format!("--out={}{suffix}", folders.user_folder.display())];
+        for (pattern, is_refused) in [
+            ("@", true),
+            ("--out=@/log.txt", true),
+            ("file://@", true),
+            ("@-2/log.txt", false),
+            ("/backup@", false),
+            ("s3://bucket@/log.txt", false),
+        ] {
+            let words = [pattern.replace('@', &folders.user_folder.display().to_string())];
             folders.is_folder_named = RerunFolders::is_named_in(&folders.user_folder, words.iter());
-            assert_eq!(folders.refuse_named_folder().is_err(), is_refused, "{suffix}");
+            assert_eq!(folders.refuse_named_folder().is_err(), is_refused, "{pattern}");
         }
         Ok(())
     }

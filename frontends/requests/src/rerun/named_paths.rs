@@ -17,6 +17,8 @@ use crate::error::{RequestError, Result};
 /// Only this many entries below a path are examined, because it may be a dataset with millions.
 const MAX_SEARCHED_ENTRIES: usize = 100_000;
 const SYSTEM_DIRS: [&str; 3] = ["/dev", "/proc", "/sys"];
+/// Variables that name a cache, besides those with `CACHE` in their name.
+const CACHE_VARIABLES: [&str; 3] = ["HF_HOME", "TORCH_HOME", "TMPDIR"];
 /// The characters that can surround a path in an option or a shell command.
 const PATH_DELIMITERS: [char; 11] = [' ', '\t', '\n', '=', ',', ';', '\'', '"', '<', '>', '|'];
 
@@ -38,8 +40,7 @@ pub(super) fn refuse_overwriting(
     let run_period = to_time(status.submitted_ms)..=end;
     let temp_dir = std::env::temp_dir();
 
-    let words = command.argv.iter().skip(1).chain(command.environment.values());
-    let paths: BTreeSet<&Path> = words.flat_map(|word| absolute_paths(word)).collect();
+    let paths: BTreeSet<&Path> = words_except_caches(command).flat_map(absolute_paths).collect();
     for path in paths {
         // Other programs write to these folders too.
         let is_shared = folder.starts_with(path)
@@ -64,6 +65,25 @@ pub(super) fn refuse_overwriting(
     Ok(())
 }
 
+/// Returns the arguments and the variables' values, except those that name a cache. The original
+/// fills a cache so that later runs can share it.
+fn words_except_caches(command: &CommandSpec) -> impl Iterator<Item = &str> {
+    let pairs = command.argv.iter().zip(command.argv.iter().skip(1));
+    let arguments = pairs.filter(|(previous, word)| {
+        !is_cache_option(word.split_once('=').map_or(previous.as_str(), |(name, _)| name))
+    });
+    let variables = command
+        .environment
+        .iter()
+        .filter(|(name, _)| !name.contains("CACHE") && !CACHE_VARIABLES.contains(&name.as_str()));
+    arguments.chain(variables).map(|(_, word)| word.as_str())
+}
+
+/// Returns whether `name` is an option such as `--cache-dir` or `model.cache_dir`.
+fn is_cache_option(name: &str) -> bool {
+    !name.contains(PATH_DELIMITERS) && name.replace('-', "_").ends_with("cache_dir")
+}
+
 /// Returns the absolute paths that an argument or the value of a variable may contain.
 fn absolute_paths(word: &str) -> Vec<&Path> {
     // A whole value may be a path that contains delimiters.
@@ -85,7 +105,8 @@ fn find_file_modified_in(root: &Path, period: &RangeInclusive<SystemTime>) -> Op
         if metadata.is_dir() && !is_tool_folder(&path) {
             for entry in path.read_dir().into_iter().flatten().flatten().take(remaining_entries) {
                 remaining_entries -= 1;
-                if !entry.file_name().as_encoded_bytes().starts_with(b".") {
+                let name = entry.file_name();
+                if name != "__pycache__" && !name.as_encoded_bytes().starts_with(b".") {
                     pending_paths.push_back(entry.path());
                 }
             }
@@ -106,7 +127,12 @@ mod tests {
     fn only_a_path_with_the_originals_results_is_refused() -> io::Result<()> {
         let temp_dir = tempfile::tempdir()?;
         let root = temp_dir.path();
-        let files = [("inputs/a.csv", 1), ("my results/run/loss.csv", 3), ("code/loss.csv", 3)];
+        let files = [
+            ("inputs/a.csv", 1),
+            ("my results/run/loss.csv", 3),
+            ("code/loss.csv", 3),
+            ("inputs/__pycache__/a.pyc", 3),
+        ];
         for (name, seconds) in files {
             let path = root.join(name);
             fs::create_dir_all(path.parent().expect("a folder"))?;
@@ -132,5 +158,17 @@ mod tests {
         }
         assert!(is_refused("train >@/code/loss.csv; true", false));
         Ok(())
+    }
+
+    #[test]
+    fn caches_are_not_searched() {
+        let script = "train --cache-dir=/c --out=/d";
+        let argv = ["train", "--cache_dir", "/a", "--cache-dir=/b", "--no-cache", "/out", script];
+        let environment = json!({ "HF_HOME": "/e", "HF_HUB_CACHE": "/f", "LOGS": "/logs" });
+        let spec = json!({ "name": "a", "argv": argv, "ranks": 1, "environment": environment });
+        let command: CommandSpec = api::json::convert(&spec).expect("a command");
+
+        let words = Vec::from_iter(words_except_caches(&command));
+        assert_eq!(words, ["--cache_dir", "--no-cache", "/out", script, "/logs"]);
     }
 }
