@@ -193,6 +193,23 @@ def check(given: Mapping[str, str]) -> dict[str, str]:
     return canonical
 
 
+def asks_for_gpu(given: Mapping[str, str]) -> bool:
+    device = given.get("device", "")
+    return given.get("tree_method") == "gpu_hist" or device.startswith(("cuda", "gpu"))
+
+
+def setting_that_needs_cpu(given: Mapping[str, str]) -> str | None:
+    """Returns a hyperparameter that keeps the training off the GPU, if there is one."""
+    is_used_by_name = {
+        "device cpu": given.get("device") == "cpu",
+        "tree_method exact": given.get("tree_method") == "exact",
+        "booster gblinear": given.get("booster") == "gblinear",
+        "updater": "updater" in given,
+        "process_type update": given.get("process_type") == "update",
+    }
+    return next((name for name, is_used in is_used_by_name.items() if is_used), None)
+
+
 class Best:
     """Tracks the best score and the number of rounds since it improved."""
 

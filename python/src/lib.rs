@@ -16,8 +16,8 @@ use std::path::Path;
 use std::sync::OnceLock;
 
 pub use library::{
-    DATA_FILES_VARIABLE, LibraryAlgorithm, LibraryJobError, SEED_VARIABLE, change_encodings,
-    libraries,
+    DATA_FILES_VARIABLE, GPU_XGBOOST_MODULE, LibraryAlgorithm, LibraryJobError, SEED_VARIABLE,
+    XGBOOST_MODULE, change_encodings, libraries,
 };
 
 /// The environment variable that points to the SageMaker SDK's admin configuration.

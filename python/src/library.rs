@@ -21,6 +21,10 @@ use toml::Spanned;
 
 /// The environment variable that holds a job's seed.
 pub const SEED_VARIABLE: &str = "COHORT_SEED";
+/// The module that trains with XGBoost.
+pub const XGBOOST_MODULE: &str = "algorithms.xgboost";
+/// The module name that selects XGBoost's build for CUDA 13.
+pub const GPU_XGBOOST_MODULE: &str = "algorithms.xgboost.gpu";
 /// The environment variable that holds the content types of a job's channels, as a JSON object.
 pub(crate) const CONTENT_TYPES_VARIABLE: &str = "COHORT_CONTENT_TYPES";
 
@@ -186,6 +190,11 @@ impl LibraryAlgorithm {
     /// Returns the algorithm that a command runs.
     pub fn from_command(command: &CommandSpec) -> Option<&'static Self> {
         LIBRARY_ALGORITHMS.iter().find(|it| command.module() == Some(&it.module))
+    }
+
+    /// Returns whether the library can train on a GPU.
+    pub fn can_use_gpu(&self) -> bool {
+        !self.is_cpu_only
     }
 
     /// Returns the packages needed for training and serving, one per line.

@@ -45,3 +45,19 @@ def test_each_metric_has_its_direction(metric, best):
     for score in (2, 3, 1, 2, 2):
         tracker.improves(metric, score)
     assert (tracker.score, tracker.is_over()) == (best, True)
+
+
+@pytest.mark.parametrize(
+    ("hyperparameters", "obstacle"),
+    [
+        ({}, None),
+        ({"tree_method": "approx", "booster": "dart"}, None),
+        ({"tree_method": "exact"}, "tree_method exact"),
+        ({"device": "cpu"}, "device cpu"),
+        ({"updater": "grow_colmaker"}, "updater"),
+    ],
+)
+def test_only_some_settings_keep_a_job_off_the_gpu(
+    hyperparameters: dict[str, str], obstacle: str | None
+) -> None:
+    assert boosting.setting_that_needs_cpu(hyperparameters) == obstacle

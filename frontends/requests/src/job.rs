@@ -215,15 +215,14 @@ pub fn plan_and_validate(
     spec: &mut JobSpec,
     capacity: &JobCapacity,
 ) -> Result<Vec<String>> {
-    let mut notes = Vec::new();
     let written_plan = spec.parallel.clone();
     let schema = library::schema_for_job(native, spec)?;
     ignored::job::refresh(spec, &schema, &[]);
 
+    let mut notes = native.plan(spec, capacity)?;
     if let Some(library) = library::for_job(spec) {
         library.build_command(spec).map_err(RequestError::usage)?;
     } else {
-        notes.extend(native.plan(spec, capacity)?);
         notes.extend(spec.batch.chosen_lanes_note());
         let replaced = ignored::job::replaced_by_plan(&written_plan, &spec.parallel);
         spec.origin.ignored_settings.extend(replaced);

@@ -297,6 +297,24 @@ def train_one(given, data, tables, former, job, done):
     tables.finish(int(given["num_round"]) + is_early, values | last, [booster], measured)
 
 
+def choose_device(given, tables):
+    """Moves the training to the GPUs if all instances can use one, and otherwise says why a GPU stays unused."""
+    if not JOB.gpus:
+        obstacle = "an instance has no GPU"
+    elif JOB.is_requested:
+        obstacle = "SageMaker's image uses a GPU only with tree_method gpu_hist"
+    elif setting := boosting.setting_that_needs_cpu(given):
+        obstacle = f"the job sets {setting}"
+    elif tables.has_external_matrix:
+        obstacle = "a table needs external memory"
+    else:
+        obstacle = None if xgboost.build_info()["USE_CUDA"] else "a host does not support CUDA 13"
+    if not (obstacle := next(filter(None, gather(obstacle)), None)):
+        given["device"] = f"cuda:{JOB.gpu_index}"
+    if JOB.gpus:
+        JOB.log(f"training on the CPU, because {obstacle}" if obstacle else "training on the GPU")
+
+
 def train():
     written = written_of(JOB)
     try:
@@ -305,12 +323,12 @@ def train():
         sys.exit(str(error))
     for name in sorted(given.keys() & boosting.LIBRARY) if JOB.is_requested else ():
         print(f"SageMaker's image would refuse the hyperparameter {name}; here it is passed to the library")
-    if given.get("tree_method") == "gpu_hist" or given.get("device", "").startswith(("cuda", "gpu")):
-        if os.environ.get("SM_NUM_GPUS", "0") == "0":
+    if boosting.asks_for_gpu(given):
+        if not JOB.gpus:
             print("the hyperparameters ask for a GPU, but this instance has none: training on the processor, with hist")
             given |= {"tree_method": "hist", "device": "cpu", "predictor": "auto", "sampling_method": "uniform"}
         else:
-            given |= {"tree_method": "gpu_hist"} if xgboost.__version__.startswith("1.") else {"tree_method": "hist", "device": "cuda"}
+            given |= {"tree_method": "gpu_hist"} if xgboost.__version__.startswith("1.") else {"tree_method": "hist", "device": f"cuda:{JOB.gpu_index}"}
     channels = JOB.channels
     if "train" not in channels:
         sys.exit("the channel train is missing")
@@ -347,6 +365,8 @@ def train():
     try:
         if is_partitioned:
             tables.build_matrices(data, width, former)
+        if not boosting.asks_for_gpu(given):
+            choose_device(given, tables)
         cross_validate(given, data, tables, former) if has_folds else train_one(given, data, tables, former, job, done)
     except xgboost.core.XGBoostError as error:
         # The reason of the failure is the last line, which would be one of the library's stack.

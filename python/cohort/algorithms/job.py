@@ -175,6 +175,9 @@ class Job:
         self.count = int(getenv("WORLD_SIZE", 1))
         self.seed = int(getenv("COHORT_SEED", 0))
         self.gpus = int(getenv("SM_NUM_GPUS", 0))
+        # The instances of a host may see each other's GPUs.
+        visible_count = len(getenv("CUDA_VISIBLE_DEVICES", "").split(","))
+        self.gpu_index = int(getenv("LOCAL_RANK", 0)) % visible_count
         cores = getenv("COHORT_THREADS") or getenv("SM_NUM_CPUS")
         self.threads = int(cores or len(os.sched_getaffinity(0)))
         # Whether the job was started through the SageMaker API.

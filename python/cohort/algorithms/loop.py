@@ -256,6 +256,8 @@ def main(package: str | None, train: Callable[[Job], None], is_parallel: bool = 
     torch.set_num_threads(job.threads)
     torch.manual_seed(job.seed)
 
+    if device().type == "cuda":
+        torch.cuda.set_device(job.gpu_index)
     if job.gpus and device().type == "cpu":
         job.log("warning: PyTorch finds no GPU, so it trains on the CPU; check the driver")
     elif job.gpus > 1:

@@ -514,6 +514,9 @@ class Training:
         """Saves and exits the process. No more user code runs, because it might report success."""
         with self._lock:
             self.hangs.disable()
+            # This thread never releases the lock, so no update can use the gradients of an aborted collective.
+            if not self.saves_together:
+                peers.abort_collectives()
             self._save_and_flush("the loss of another process" if error else "SIGTERM")
 
             # Wait for SIGTERM, so that the cluster sees the lost process exit first.

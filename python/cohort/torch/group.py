@@ -1,6 +1,6 @@
 """Communication between the ranks of one generation (a fixed set of ranks between two membership changes).
 
-Gloo carries messages and CPU tensors, and NCCL carries GPU gradients. PyTorch's default process group is not used.
+Gloo carries messages and CPU tensors, and NCCL carries GPU tensors. PyTorch's default process group is not used.
 Every blocking call runs on a helper thread, so that the training thread can leave as soon as the group is aborted,
 even if the call never returns.
 """
@@ -31,7 +31,7 @@ CONNECT_TIMEOUT_SECONDS = {"cpu": 60, "cuda": 600}
 CLUSTER_TIMEOUT = timedelta(days=7)
 LAUNCHER_TIMEOUT = timedelta(minutes=30)
 MESSAGE_BYTES = 512
-# Names the network interface for Gloo, which carries the state to a new rank, in place of the worker's address.
+# Names the network interface for Gloo, which carries CPU state to a new rank, in place of the worker's address.
 INTERFACE_VARIABLE = "COHORT_STATE_IFNAME"
 # A new listener is found by comparing open sockets before and after, so only one thread may open one at a time.
 _listener_lock = threading.Lock()
@@ -328,6 +328,20 @@ class Group:
         )
         self.wait()
         return rows
+
+    def broadcast_to_peers(self, tensors: Sequence[torch.Tensor], root: int) -> None:
+        """Copies the GPU tensors of the peer `root` into the contiguous tensors of the other peers."""
+        options = dist.BroadcastOptions()
+        options.rootRank = self.peers.index(root)
+
+        def broadcast() -> None:
+            for tensor in tensors:
+                if tensor.numel() and self.broken is None:
+                    # This wait only orders the streams, so that a temporary copy can be freed.
+                    self._nccl.broadcast([as_bytes(tensor)], options).wait()
+            torch.cuda.current_stream().synchronize()
+
+        self._call(broadcast)
 
     def send(self, tensors: Sequence[torch.Tensor], to: int) -> None:
         def send() -> None:

@@ -11,6 +11,7 @@ from typing import Any
 
 import torch.distributed as dist
 
+from . import nccl
 from .errors import Interrupted, UsageError, raise_usage_error
 from .fingerprints import SPLIT_PREFIX
 from .group import INTERFACE_VARIABLE, Group
@@ -83,7 +84,7 @@ class TrainingLoop:
         state = self._state
         member = self._member
         if self._link.has_worker and self._link.place is None:
-            state.preallocate()
+            self._prepare_spare()
 
         while True:
             group = member.listen()
@@ -106,6 +107,13 @@ class TrainingLoop:
                         f"error: rank {group.rank} lost the other ranks: {error}"
                     ) from None
                 member.broken(group, error, state.progress.completed if state.is_held else None)
+
+    def _prepare_spare(self) -> None:
+        device = self._member.device
+        if nccl.is_used_on(device):
+            nccl.load_libraries(device)
+        else:
+            self._state.preallocate()
 
     def _join(self, group: Group) -> None:
         context = self._parts
@@ -155,7 +163,8 @@ class TrainingLoop:
                 f"in {(connected_at - started_at) * 1e3:.0f} ms, state ready in {(context.clock - connected_at) * 1e3:.0f} ms",
                 flush=True,
             )
-            if context.clock - connected_at > SLOW_TRANSFER_SECONDS:
+            is_slow = context.clock - connected_at > SLOW_TRANSFER_SECONDS
+            if is_slow and not nccl.is_used_on(group.device):
                 self._link.warn_once(
                     f"copying the state took over {SLOW_TRANSFER_SECONDS} s; if the hosts have a faster network than "
                     f"that of their workers' addresses, name its interface in {INTERFACE_VARIABLE}"

@@ -36,7 +36,7 @@ class GroupMember:
     ) -> None:
         self.link = link
         self._replica = replica
-        self._device = device
+        self.device = device
         self._on_regroup = on_regroup
         self.group: Group | None = None
         self._listener: socket.socket | None = None
@@ -74,7 +74,7 @@ class GroupMember:
             self.place = self._wait_for_next_place()
             self.leave()
 
-        self.group = Group(self.place, self._device, self._replica.size)
+        self.group = Group(self.place, self.device, self._replica.size)
         link.generation, link.flight = self.place.generation, self.group.flight
 
         if link.has_worker:

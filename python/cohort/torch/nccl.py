@@ -16,6 +16,7 @@ RECOVERY_DEFAULTS = {
 }
 # This NCCL release hangs with non-blocking communicators.
 BLOCKING_ONLY_RELEASE = (2, 26)
+LOAD_TIMEOUT = timedelta(minutes=10)
 
 
 def is_used_on(device: torch.device) -> bool:
@@ -38,3 +39,16 @@ def create_backend(store: dist.Store, rank: int, size: int, timeout: timedelta) 
     if not is_chosen_by_user and torch.cuda.nccl.version()[:2] != BLOCKING_ONLY_RELEASE:
         options.config.blocking = 0
     return dist.ProcessGroupNCCL(store, rank, size, options)
+
+
+def load_libraries(device: torch.device) -> None:
+    """Initializes NCCL and cuBLAS in a spare, so that the surviving ranks need not wait for that."""
+    configure_for_recovery()
+    backend = create_backend(dist.HashStore(), 0, 1, LOAD_TIMEOUT)
+    backend.allreduce([torch.zeros(1, device=device)]).wait()
+    # The backward pass runs on another thread, which has its own cuBLAS handle.
+    matrix = torch.ones(64, 64, device=device, requires_grad=True)
+    with torch.enable_grad():
+        torch.nn.functional.linear(matrix, matrix, matrix[0]).sum().backward()
+    torch.cuda.current_stream().synchronize()
+    backend.shutdown()

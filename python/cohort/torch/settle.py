@@ -11,14 +11,16 @@ from typing import Any
 
 import torch
 
+from . import nccl
 from .dtensors import local_shard
 from .errors import Interrupted, raise_usage_error
 from .fingerprints import differing_names
 from .group import Group
 from .replicas import ReplicaGroup
+from .room import TensorSpec
 from .saving import CheckpointSaver
 from .state import EXTRA_STATE_PREFIX, KEPT_BUFFERS, PackedState, TrainingState, difference
-from .tree import dtype_from_name, dtype_name
+from .tree import NamedTensors, dtype_from_name, dtype_name
 
 StateOffer = dict[str, Any]
 
@@ -37,6 +39,7 @@ def build_offer(state: TrainingState, saver: CheckpointSaver, device: torch.devi
         "saved": [saver.step, time.monotonic() - saver.time],
         "data": state.data_fingerprints,
         "buffers": state.buffer_fingerprints,
+        "has_nccl": nccl.is_used_on(device),
     }
 
 
@@ -122,7 +125,8 @@ def settle(
         ]
         if len(up_to_date_ranks) < len(group.peers):
             group.flight.tag = "copying the state"
-            distribute_state(group, replica, state, up_to_date_ranks, digests[source])
+            has_nccl = all(offer.get("has_nccl") for offer in offers)
+            distribute_state(group, replica, state, up_to_date_ranks, digests[source], has_nccl)
 
     replica.agree(group)
     state.tensor_pool.clear()
@@ -135,8 +139,11 @@ def distribute_state(
     state: TrainingState,
     up_to_date_ranks: list[int],
     expected_digests: Mapping[str, str],
+    has_nccl: bool,
 ) -> None:
-    """Copies the state from the up-to-date peers to the others. Each receiver becomes a sender in the next round."""
+    """Copies the state from the up-to-date peers to the others. What NCCL does not carry goes through Gloo, where
+    each receiver becomes a sender in the next round.
+    """
     needs_state = group.rank not in up_to_date_ranks
     local_state = PackedState({}, {}) if needs_state else state.pack()
     local_shards = {name: local_shard(tensor) for name, tensor in local_state.tensors.items()}
@@ -165,13 +172,17 @@ def distribute_state(
         name: (dtype_from_name(dtype), torch.Size(shape)) for name, (dtype, shape) in layout.items()
     }
     # Never receive into the rank's own tensors: if the sender dies, the run may have to continue from them.
-    tensors = state.tensor_pool.take(specs) if needs_state else local_shards
+    tensors = {} if needs_state else local_shards
+    on_gpu = broadcast_gpu_tensors(group, source, specs, tensors, needs_state) if has_nccl else {}
+    specs = {name: spec for name, spec in specs.items() if name not in on_gpu}
+    if needs_state:
+        tensors = state.tensor_pool.take(specs)
 
     while receivers:
         pairs = list(zip(senders, receivers, strict=False))
         for sender, receiver in pairs:
             if group.rank == sender:
-                group.send([tensors[name] for name in layout], receiver)
+                group.send([tensors[name] for name in specs], receiver)
             elif group.rank == receiver:
                 group.receive(list(tensors.values()), sender)
         senders = senders + receivers[: len(pairs)]
@@ -179,13 +190,56 @@ def distribute_state(
 
     replica.agree(group)
     if needs_state:
-        state.load(PackedState(trees, tensors), shardings, group.device)
+        state.load(PackedState(trees, tensors | on_gpu), shardings, group.device)
         if mismatch := difference(state.pack().digests(), expected_digests):
             raise_usage_error(
                 f"`{mismatch[0]}` on rank {group.rank} differs from what rank {source} has sent; its "
                 "load_state_dict() must restore everything that its state_dict() returns"
             )
         state.is_held = True
+
+
+def broadcast_gpu_tensors(
+    group: Group,
+    source: int,
+    specs: Mapping[str, TensorSpec],
+    local_shards: NamedTensors,
+    needs_state: bool,
+) -> NamedTensors:
+    """Copies the source's GPU tensors to its peers without passing through host memory, and returns them. Returns
+    none if a GPU has no room for them. Only a peer that `needs_state` gets usable values.
+    """
+    own_names = [name for name, shard in local_shards.items() if shard.device == group.device]
+    names = group.exchange("gpu tensors", own_names if group.rank == source else None)[source]
+
+    tensors: NamedTensors | None
+    try:
+        if group.rank == source:
+            tensors = {name: local_shards[name] for name in names}
+        else:
+            tensors = allocate_on(group.device, {name: specs[name] for name in names}, needs_state)
+    except torch.cuda.OutOfMemoryError:
+        tensors = None
+
+    if not all(group.exchange("room", tensors is not None)) or not tensors:
+        return {}
+    group.broadcast_to_peers(list(tensors.values()), source)
+    return tensors
+
+
+def allocate_on(
+    device: torch.device, specs: Mapping[str, TensorSpec], keeps_values: bool
+) -> NamedTensors:
+    """Allocates tensors to receive into. They overlap if their values are not needed."""
+    if keeps_values:
+        return {
+            name: torch.empty(shape, dtype=dtype, device=device)
+            for name, (dtype, shape) in specs.items()
+        }
+
+    sizes = {name: shape.numel() * dtype.itemsize for name, (dtype, shape) in specs.items()}
+    scratch = torch.empty(max(sizes.values(), default=0), dtype=torch.uint8, device=device)
+    return {name: scratch[:size] for name, size in sizes.items()}
 
 
 def find_divergence(group: Group, state: TrainingState) -> list[tuple[str, int]]:

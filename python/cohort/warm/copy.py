@@ -20,7 +20,7 @@ import warnings
 from collections.abc import Callable
 from typing import Any, NoReturn
 
-from . import launch, wire
+from . import gpu, launch, wire
 from .files import list_packages
 from .libraries import replace, top_level_package
 from .stages import RANK_FIXUPS, ImportStage
@@ -169,6 +169,10 @@ class ImportReplayer:
 
         for name in RANK_FIXUPS.keys() & stage.modules:
             RANK_FIXUPS[name](sys.modules.get(name) or self.hidden[name])
+
+        is_script = os.getpid() == self.pid
+        if is_script and not gpu.has_same_answers(sys.modules.get("torch.cuda"), stage.gpu_answers):
+            self.restart_cold(stage, "sees other GPUs than before")
 
     def check(self, stage: ImportStage) -> None:
         # Accept the conditions of any remaining stage. If the script reaches a module through an attribute, no

@@ -14,15 +14,16 @@ from collections.abc import Callable, Iterator, Mapping
 from types import ModuleType
 from typing import Any
 
-from . import process
+from . import gpu, process
 from .files import FileEffects
 from .libraries import is_installed, module_attributes, replace, top_level_package
 from .record import changes, random_state
 
 # Only Python code's reads of the environment can be tracked, so assume that native libraries read all of these.
+# NCCL reads its own only when a communicator is created, which never happens in the server.
 NATIVE_VARIABLE_PREFIXES = tuple(
     """OMP_ GOMP_ KMP_ MKL OPENBLAS_ GOTO_ BLIS_ NUMEXPR_ NPY_ TORCH_ PYTORCH_ ATEN_ C10_ CAFFE2_ DNNL_
-    ONEDNN_ FBGEMM_ KINETO_ GLOG_ NCCL_ GLOO_ CUDA_ CUBLAS_ CUDNN_ HIP_ HSA_ ARROW_ MALLOC_
+    ONEDNN_ FBGEMM_ KINETO_ GLOG_ GLOO_ CUDA_ CUBLAS_ CUDNN_ HIP_ HSA_ ARROW_ MALLOC_
     PROTOCOL_BUFFERS_""".split()  # noqa: SIM905
 )
 # The GPU driver reads these on first use, which never happens in the server.
@@ -69,6 +70,7 @@ class ImportStage:
     path: list[str] = dataclasses.field(default_factory=list)
     filters: tuple[list[Any], list[Any]] = ([], [])
     files: FileEffects = dataclasses.field(default_factory=FileEffects)
+    gpu_answers: gpu.GpuAnswers = dataclasses.field(default_factory=dict)
 
     @property
     def name(self) -> str:
@@ -125,6 +127,7 @@ def run(
             forbid_user_imports(record["path"]),
             track_environment_reads(stage),
             stage.files.track(),
+            gpu.answer_in_children(stage.gpu_answers),
         ):
             importlib.import_module(stage.name)
     except Exception as error:  # noqa: BLE001

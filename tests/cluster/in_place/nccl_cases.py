@@ -3,6 +3,7 @@
 import os
 import runpy
 import signal
+import sys
 import threading
 from functools import partial
 from pathlib import Path
@@ -10,9 +11,17 @@ from types import SimpleNamespace
 
 import sharded
 import torch
-from forked import FOLDER, assert_rejected, assert_succeeds, current_rank, register_case, run_cases
+from forked import (
+    FOLDER,
+    MockLink,
+    assert_rejected,
+    assert_succeeds,
+    current_rank,
+    register_case,
+    run_cases,
+)
 
-from cohort.torch import init_group, nccl
+from cohort.torch import init_group, loop, nccl, run, settle
 from cohort.torch.group import Group
 
 late_backend = SimpleNamespace(**runpy.run_path(Path(__file__).parents[1] / "late_backend.py"))
@@ -66,6 +75,48 @@ def survivors_keep_the_last_complete_step():
         resume = partial(train, is_sharded, folder=FOLDER / f"late-{ranks}")
         assert_rejected(partial(train_with_loss, resume), "lost the other ranks", ranks)
         assert "checkpoint of step 2" in assert_succeeds(resume, ranks)
+
+
+def lose_state_once(losers):
+    """Makes these ranks rejoin like new processes at the first regroup."""
+    original_build_offer = loop.build_offer
+
+    def build_offer(state, saver, device):
+        if current_rank() in losers and state.progress.completed:
+            loop.build_offer = original_build_offer
+            state.is_held = False
+            state.optimizers[0].state.clear()
+            for parameter in state.parameters:
+                parameter.detach().zero_()
+            print("lost the state")
+        return original_build_offer(state, saver, device)
+
+    loop.build_offer = build_offer
+
+
+@register_case
+def a_new_rank_gets_the_state_through_nccl_if_it_has_room():
+    def raise_out_of_memory(*_):
+        raise torch.cuda.OutOfMemoryError
+
+    def regroup_once(_, step):
+        if (step.number, step._group.place.generation) == (3, 0):
+            step._group.abort("the ranks regroup")
+
+    def check(is_sharded, has_room):
+        # With this link, each rank starts as a spare.
+        run.WorkerLink = MockLink
+        lose_state_once([0, 1] if is_sharded else [0])
+        if has_room:
+            # Gloo would still carry the tensors that are not on the GPU, but here there are none.
+            Group.receive = lambda group, tensors, sender: tensors and sys.exit("used Gloo")
+        elif current_rank() == 2:
+            settle.allocate_on = raise_out_of_memory
+        train(is_sharded, after_step=regroup_once)
+
+    for is_sharded, has_room, ranks in [(False, True, 3), (False, False, 3), (True, True, 4)]:
+        output = assert_succeeds(partial(check, is_sharded, has_room), ranks)
+        assert "lost the state" in output and "that of an undisturbed run" in output, output
 
 
 @register_case

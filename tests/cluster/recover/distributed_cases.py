@@ -7,6 +7,7 @@ import importlib
 import signal
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import programs
 import sharded_programs
@@ -27,6 +28,14 @@ class LateJob(SimulatedJob):
     def program(log):
         late_backend.install()
         torch.distributed.init_process_group("late")
+
+        def abort():
+            # The survivor's training thread then continues, with NaN in its gradients.
+            print("the late group is aborted", flush=True)
+            torch.distributed.group.WORLD.abort()
+
+        peers = next(it for name, it in sys.modules.items() if name.endswith(".recover.peers"))
+        peers._nccl_backends = lambda: [SimpleNamespace(abort=abort)]
         # The Trainer's filter reads the loss, which would wait for a GPU.
         settings = (
             {"logging_nan_inf_filter": False, "eval_strategy": "no"}
@@ -67,6 +76,7 @@ def a_survivor_does_not_update_behind_a_dead_collective():
     job = LateJob("late")
     job.interrupt(2, "forward 3", 1)
     job.assert_output_contains("saved step 3 after SIGTERM")
+    job.assert_output_contains("the late group is aborted")
     baseline = LateJob("late-plain", recover=False).finish(2)
     programs.assert_same_results(job.finish(2).folder, baseline.folder)
 

@@ -119,6 +119,21 @@ pub fn choose_gpu_settings(spec: &mut JobSpec, capacity: &JobCapacity) -> Option
     Some(note)
 }
 
+/// Puts the job of a Python library on the cluster's GPUs if it sets no device and can run there.
+/// Returns a note for the user.
+pub fn choose_library_device(spec: &mut JobSpec, capacity: &JobCapacity) -> Option<String> {
+    let gpus = eligible_gpus(spec, capacity);
+    if !spec.unset.device || gpus.is_empty() {
+        return None;
+    }
+    if let Some(obstacle) = find_obstacle(spec, &gpus, capacity) {
+        return Some(describe_obstacle(&obstacle));
+    }
+
+    spec.resources.device = DeviceKind::Cuda;
+    Some("chose resources.device = \"cuda\", because the cluster has GPUs".to_owned())
+}
+
 /// Puts the job on the best kind of GPU on which it can run, if there is one. Kinds round
 /// differently, so a job fails if its ranks or restarts get several.
 fn choose_gpu_kind(spec: &mut JobSpec, gpus: &[&Gpu], capacity: &JobCapacity) -> Option<String> {

@@ -27,7 +27,8 @@ pub use capacity::{CapacityWarning, FreeSpace, GpuHost, ModelFootprint, WarningK
 pub use device::{ClusterTopology, DeviceError, DeviceProfile};
 pub use formulas::{ParallelLayout, Workload, total_parameters};
 pub use gpu_defaults::{
-    allow_varied_keys, choose_gpu_settings, choose_gpu_settings_for, has_unset_gpu_settings,
+    allow_varied_keys, choose_gpu_settings, choose_gpu_settings_for, choose_library_device,
+    has_unset_gpu_settings,
 };
 pub use kernels::KernelCost;
 pub use memory::MemoryEstimate;

@@ -140,6 +140,8 @@ impl BuiltinModule {
         };
         let requirements_name = if self.name == hub::ENGINE_MODULE && has_gpu() {
             if needs_cuda_12() { hub::CUDA_12_ENGINE_MODULE } else { hub::GPU_ENGINE_MODULE }
+        } else if self.name == python::XGBOOST_MODULE && has_gpu() && !needs_cuda_12() {
+            python::GPU_XGBOOST_MODULE
         } else {
             &self.name
         };

@@ -95,9 +95,10 @@ async fn plan_job(global: &GlobalArgs, spec: JobSpec) -> Result<JobSpec> {
     let mut planned = spec.clone();
     let mut notes = job::plan_and_validate(&LinkedAlgorithms, &mut planned, &capacity)?;
 
-    // A host may have a GPU, but not NVIDIA's libraries.
+    // A host may have a GPU, but not NVIDIA's libraries. A Python library installs its own.
     if global.is_local
         && spec.unset.device
+        && requests::library::for_job(&spec).is_none()
         && let Some(problem) = requirements::find_gpu_problem(&planned).await
     {
         planned = spec;

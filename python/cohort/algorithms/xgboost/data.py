@@ -82,12 +82,7 @@ class Data:
         self.job = job
         self.hyperparameters = hyperparameters
         self.gather = gather
-        if (
-            job.gpus
-            and hyperparameters.get("tree_method") != "gpu_hist"
-            and hyperparameters.get("device") != "cuda"
-        ):
-            job.log("training on the CPU; set tree_method to gpu_hist to use a GPU")
+        self.has_external_matrix = False
 
         objective = hyperparameters.get("objective")
         label_kind = tables.AS_WRITTEN

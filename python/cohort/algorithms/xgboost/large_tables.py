@@ -12,6 +12,7 @@ from typing import Any
 import numpy
 import xgboost
 
+from ... import boosting
 from ...files import InputError
 from .. import results, tables
 from ..partitioned.partitions import assign_partitions
@@ -172,6 +173,7 @@ class PartitionedData(Data):
             rows.width = width
 
             is_external = self.uses_external_memory(channel, rows)
+            self.has_external_matrix |= is_external
             if is_external and channel == "train":
                 self.set_external_tree_method()
 
@@ -221,7 +223,7 @@ class PartitionedData(Data):
             "updater": "updater" in settings,
             "booster gblinear": settings.get("booster") == "gblinear",
             "tree_method exact": settings.get("tree_method") == "exact",
-            "a GPU": settings.get("tree_method") == "gpu_hist" or settings.get("device") == "cuda",
+            "a GPU": boosting.asks_for_gpu(settings),
         }
         return next((name for name, is_used in is_used_by_name.items() if is_used), None)
 
