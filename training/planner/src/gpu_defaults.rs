@@ -1,13 +1,14 @@
 //! Chooses the device, precision, lanes and microbatch of a new job that leaves them unset.
 //!
 //! All four affect the result's bits. They are therefore chosen once, at submission, and stored.
+//! A job that fits only with recomputation also gets that.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::num::NonZeroU32;
 
 use api::display::format_bytes;
-use api::job::{DEFAULT_LANES, DeviceKind, MAX_LANES, PlanningMode, Precision};
+use api::job::{DEFAULT_LANES, DeviceKind, MAX_LANES, PlanningMode, Precision, Recompute};
 use api::queue::HostSelector;
 use api::resources::{Gpu, JobCapacity};
 use api::schema::{Engine, HyperparameterValue};
@@ -259,6 +260,25 @@ fn choose_for(job: &mut JobSpec, cluster: &ClusterTopology, has_bf16: bool) -> O
         job.batch.has_automatic_lanes = false;
     }
 
+    // Recomputation costs more than a small microbatch does, so it is the last resort.
+    let may_recompute = job.unset.recompute && job.parallel.plan == PlanningMode::Manual;
+    let fallbacks = [Recompute::Selective, Recompute::Full].into_iter().filter(|_| may_recompute);
+    let choice = std::iter::once(job.parallel.recompute).chain(fallbacks).find_map(|recompute| {
+        let mut candidate = job.clone();
+        candidate.parallel.recompute = recompute;
+        Some((recompute, best_microbatch(&candidate, sample, cluster)?))
+    });
+
+    let (recompute, microbatch) = choice.unwrap_or((job.parallel.recompute, 1));
+    job.parallel.recompute = recompute;
+    if job.unset.microbatch {
+        set_microbatch(job, microbatch);
+    }
+    Some(choice.is_some())
+}
+
+/// Returns the best microbatch size that the job allows and that fits the GPUs, if there is one.
+fn best_microbatch(job: &JobSpec, sample: SampleSize, cluster: &ClusterTopology) -> Option<u32> {
     let candidates = match job.unset.microbatch {
         true => microbatch_candidates(job, sample),
         false => vec![job.batch.microbatch_size()],
@@ -273,11 +293,7 @@ fn choose_for(job: &mut JobSpec, cluster: &ClusterTopology, has_bf16: bool) -> O
         .filter_map(|size| Some((size, estimate_cost(&with_microbatch(size), sample, cluster)?)));
 
     // Among equal costs, this takes the first candidate, which is the largest.
-    let best_size = costs.min_by(|(_, a), (_, b)| a.total_cmp(b)).map(|(size, _)| size);
-    if job.unset.microbatch {
-        set_microbatch(job, best_size.unwrap_or(1));
-    }
-    Some(best_size.is_some())
+    costs.min_by(|(_, a), (_, b)| a.total_cmp(b)).map(|(size, _)| size)
 }
 
 /// Stores no size for a whole lane, which is the default, so that a rerun can change the batch.

@@ -48,8 +48,9 @@ pub enum PipelineSchedule {
     ZeroBubble,
 }
 
-/// Which activations are recomputed in the backward pass instead of being kept.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+/// Which activations are recomputed in the backward pass instead of being kept. Later variants
+/// need less memory.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Recompute {
     /// All activations are kept.

@@ -271,3 +271,29 @@ fn parse_targets(
     }
     Ok(selected_targets)
 }
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use super::HyperparameterValue;
+    use crate::testing::resolved_job;
+    use crate::transformer::Transformer;
+
+    #[test]
+    fn a_job_that_was_stored_without_the_newer_hyperparameters_can_be_continued() {
+        let mut job = resolved_job(&Transformer, Path::new("/text.txt"), "");
+        let mut old_job = job.clone();
+        for name in ["data_files", "frozen_weights", "text_column", "unlearnable_data"] {
+            old_job.hyperparameters.remove(name).expect("it has a default");
+        }
+
+        job.restore_unset_settings(&old_job);
+        assert_eq!(job.hyperparameters, old_job.hyperparameters);
+
+        let int4 = HyperparameterValue::Text("int4".into());
+        job.hyperparameters.insert("frozen_weights".into(), int4);
+        job.restore_unset_settings(&old_job);
+        assert_ne!(job.hyperparameters, old_job.hyperparameters, "this is a real change");
+    }
+}

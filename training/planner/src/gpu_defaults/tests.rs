@@ -8,6 +8,9 @@ const GPT_2: &str =
     "hyperparameters={layers=12,width=768,heads=12,vocabulary=50304,sequence_length=1024}";
 const LLAMA_1B: &str = "batch.global=4 hyperparameters={family='llama',layers=16,width=2048,\
     heads=32,key_value_heads=8,mlp_width=8192,vocabulary=128256,sequence_length=4096,tied=true}";
+const QLORA_8B: &str = "batch.global=4 hyperparameters={family='llama',layers=32,width=4096,\
+    heads=32,key_value_heads=8,mlp_width=14336,vocabulary=128256,sequence_length=2048,tied=false,\
+    lora_rank=16,frozen_weights='int4'}";
 const IMAGES: &str = "algorithm=image-classification batch.global=256";
 
 fn job(model: &str, overrides: &str) -> JobSpec {
@@ -82,6 +85,24 @@ fn the_microbatch_fits_the_smallest_eligible_gpu() {
     assert_eq!(spec.resources.device, DeviceKind::Cuda);
 
     assert_eq!(choose(job(GPT_2, "queue.gpu_kind=H200"), &capacity).0, "cuda bf16 2x32");
+}
+
+#[test]
+fn a_job_recomputes_only_as_much_as_it_must_to_fit() {
+    for (gib, overrides, expected, fits) in [
+        (24, "", Recompute::None, true),
+        (16, "", Recompute::Selective, true),
+        (11, "", Recompute::Full, true),
+        (11, "parallel.recompute=selective", Recompute::Selective, false),
+        (4, "", Recompute::None, false),
+    ] {
+        let mut spec = job(QLORA_8B, overrides);
+        let note = choose_gpu_settings(&mut spec, &cluster(1, "NVIDIA L4", gib)).expect("a note");
+
+        assert_eq!(spec.parallel.recompute, expected, "{gib} GiB: {note}");
+        assert_eq!(spec.resources.device == DeviceKind::Cuda, fits, "{gib} GiB: {note}");
+        assert_eq!(note.contains("parallel.recompute"), fits && gib < 24, "{note}");
+    }
 }
 
 #[test]
