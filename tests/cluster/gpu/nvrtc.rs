@@ -89,7 +89,9 @@ fn find_problems(compiler: &Compiler, source: &Source, architectures: &[u32]) ->
             let local_memory_labels =
                 [" bytes stack frame", " bytes spill stores", " bytes spill loads"];
             let is_warning = line.contains("warning") && !line.contains("Architectures prior to");
+            // ptxas reports serialised `wgmma` instructions only as information.
             if is_warning
+                || line.contains("Potential Performance Loss")
                 || local_memory_labels.iter().any(|label| number_before(line, label) > Some(0))
             {
                 add_problem(format!("{kernel}: {}", line.trim()));

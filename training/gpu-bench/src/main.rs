@@ -54,6 +54,8 @@ enum Command {
 
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
+    // The log says when a slower kernel replaces another.
+    tracing_subscriber::fmt().with_writer(std::io::stderr).with_ansi(false).init();
     match cuda::catch(|| run(&arguments)).unwrap_or_else(|error| Err(error.into())) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
@@ -130,7 +132,6 @@ fn time_steps(gpu: Gpu, options: &StepOptions, as_json: bool) -> Outcome {
     gpu.properties().check_precision(precision)?;
     gpu.set_precision(precision);
     ops::gpu::load_kernels(gpu)?;
-    gpu.rejected_kernels().iter().for_each(|kernel| eprintln!("warning: {kernel}"));
     let kernel_seconds = started_at.elapsed().as_secs_f64();
 
     let mut training = Training::new(gpu, options)?;

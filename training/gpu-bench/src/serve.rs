@@ -129,7 +129,6 @@ impl<'a> Load<'a> {
 
 pub fn time_generation(gpu: Gpu, options: &ServeOptions, as_json: bool) -> Outcome {
     let backend = &mut *random_llama(options.tiny)?.into_gpu_backend(gpu);
-    gpu.rejected_kernels().iter().for_each(|kernel| eprintln!("warning: {kernel}"));
     let cache_bytes = backend.cache_budget().map_or(0, |budget| budget.max_bytes);
     backend.reserve_cache(cache_bytes, 0);
 

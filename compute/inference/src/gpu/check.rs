@@ -1,11 +1,14 @@
 //! GPU self-test: checks with a small model that logits match the CPU's and do not depend on
 //! batching.
 
-use cuda::{Gpu, Source};
+use cuda::{Buffer, Gpu, Source};
+use half::bf16;
 
+use super::attention::Attention;
 use super::backend::GpuBackend;
-use super::product::max_relative_error;
-use crate::random_model::{RandomModelSpec, VOCAB_SIZE};
+use super::plan::StepPlan;
+use super::product::{ActivationRows, max_relative_error};
+use crate::random_model::{DeterministicRng, RandomModelSpec, VOCAB_SIZE};
 use crate::{Backend, HeadLayout, Model, PAGE_TOKENS, SequenceChunk, WeightFormat};
 
 /// A representative of each family of weight formats.
@@ -62,10 +65,64 @@ pub(super) fn verify_fast_attention(
     source: &'static Source,
 ) -> Result<(), String> {
     let heads = HeadLayout { query_heads: 4, kv_heads: 2, head_dim };
+    compare_prompt_with_decoding(&Attention { gpu, heads, source, is_fast: true })?;
+
     let upload = |model| Box::new(GpuBackend::new(gpu, model, Some(source))) as Box<dyn Backend>;
     // At this length, short chunks see two spans of keys.
     let result = compare_with_cpu(upload, RandomModelSpec::new(WeightFormat::Bf16, heads), 430);
     result.map(drop).map_err(|error| error.to_string())
+}
+
+/// Checks that the attention kernels for prompts and for decoding give the same bits in f32.
+/// Comparing logits is not enough, because rounding to bf16 hides most small differences.
+fn compare_prompt_with_decoding(attention: &Attention) -> Result<(), String> {
+    // The rows reach into a second span of keys, and end within a page.
+    const FIRST_POSITION: usize = 230;
+    const ROWS: usize = 56;
+    /// So few rows go to the kernel for decoding.
+    const DECODED_ROWS: usize = 4;
+
+    let gpu = attention.gpu;
+    let HeadLayout { query_heads, kv_heads, head_dim } = attention.heads;
+    let mut rng = DeterministicRng::default();
+    let queries = gpu.upload(&rng.next_floats(ROWS * query_heads * head_dim));
+    let pages: Vec<u32> = (0..(FIRST_POSITION + ROWS).div_ceil(PAGE_TOKENS) as u32).collect();
+    let mut upload_page = || {
+        let values = rng.next_floats(kv_heads * 2 * PAGE_TOKENS * head_dim);
+        gpu.upload(&values.into_iter().map(bf16::from_f32).collect::<Vec<_>>()).cast::<u8>()
+    };
+    let cache: Vec<Buffer<u8>> = pages.iter().map(|_| upload_page()).collect();
+
+    let attend_in_chunks = |chunk_rows: usize| {
+        let tokens = vec![0; chunk_rows];
+        let chunk_at = |position: usize| SequenceChunk {
+            tokens: &tokens,
+            position,
+            pages: &pages,
+            adapter: None,
+            logit_rows: 0,
+        };
+        let chunks: Vec<_> =
+            (FIRST_POSITION..FIRST_POSITION + ROWS).step_by(chunk_rows).map(chunk_at).collect();
+        let plan = StepPlan::new(attention, &chunks, &cache);
+        // The kernels read the plan before they wait for earlier work.
+        gpu.wait();
+
+        let results = gpu.alloc_uninit::<f32>(queries.len());
+        let out = ActivationRows {
+            f32_values: Some(results.clone()),
+            bf16_values: Some(gpu.alloc_uninit(queries.len())),
+            count: ROWS,
+        };
+        attention.run(0, &plan, [&queries, &attention.allocate_partials(&plan)], &out);
+        results.cast::<u32>().read()
+    };
+
+    let [prompt, decoded] = [ROWS, DECODED_ROWS].map(attend_in_chunks);
+    match prompt.iter().zip(&decoded).filter(|(a, b)| a != b).count() {
+        0 => Ok(()),
+        count => Err(format!("in {count} of {} results for a prompt", prompt.len())),
+    }
 }
 
 /// Runs the check. `length` is the token count of the longest sequence, and must be at least 35.

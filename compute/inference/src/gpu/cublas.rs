@@ -56,7 +56,7 @@ impl CublasProducts {
     /// Returns whether cuBLASLt suits a weight of `[inputs, outputs]`.
     pub(super) fn accepts(&self, weight: &Matrix<bf16>) -> bool {
         weight.gpu().load(&THIN_SOURCE).unwrap_or_else(|error| error.raise());
-        self.is_invariant(weight, TRIAL_ROWS, None, false)
+        self.is_invariant(weight, TRIAL_ROWS, false, false)
     }
 
     /// Multiplies `count` rows. `x` and the output have room for [`padded_rows`].
@@ -75,7 +75,8 @@ impl CublasProducts {
             let smaller = (MIN_ROWS.ilog2()..=room.ilog2()).rev().map(|power| 1 << power);
             let unpadded = find_thin_kernel(count).map(|_| count);
             let mut counts = unpadded.into_iter().chain([room]).chain(smaller);
-            let rows = counts.find(|rows| self.is_invariant(weight, *rows, bias, accumulate));
+            let rows =
+                counts.find(|rows| self.is_invariant(weight, *rows, bias.is_some(), accumulate));
 
             let end = first + rows.unwrap_or(MIN_ROWS);
             let x = x.view(first * inputs..end * inputs);
@@ -88,7 +89,7 @@ impl CublasProducts {
         &self,
         weight: &Matrix<bf16>,
         rows: usize,
-        bias: Option<&Buffer>,
+        has_bias: bool,
         accumulate: bool,
     ) -> bool {
         let [inputs, outputs] = weight.shape();
@@ -102,7 +103,10 @@ impl CublasProducts {
         let multiply_equal_rows = |rows: usize| {
             // Two bf16 values form a finite f32.
             let out = equal_rows(rows, 2 * outputs).cast();
-            product(equal_rows(rows, inputs), weight, &out, bias, accumulate);
+            // A bias of zeros, or one that equals the addend, would hide the order of the two.
+            let bias = has_bias
+                .then(|| equal_rows(1, 4 * outputs).cast::<f32>().view(outputs..2 * outputs));
+            product(equal_rows(rows, inputs), weight, &out, bias.as_ref(), accumulate);
             out.cast::<u32>()
         };
         let compare = || {
@@ -115,12 +119,20 @@ impl CublasProducts {
             differs.read() == [0]
         };
 
-        let kind = ([rows, inputs, outputs], [bias.is_some(), accumulate]);
-        *self.is_invariant.borrow_mut().entry(kind).or_insert_with(|| match cuda::catch(compare) {
-            Ok(is_equal) => is_equal,
-            // cuBLASLt has no such kernel. If the GPU itself has failed, the next call fails too.
-            Err(cuda::Error::Failed { .. }) => false,
-            Err(error) => error.raise(),
+        let kind = ([rows, inputs, outputs], [has_bias, accumulate]);
+        *self.is_invariant.borrow_mut().entry(kind).or_insert_with(|| {
+            let reason = match cuda::catch(compare) {
+                Ok(true) => return true,
+                Ok(false) => format!("its bits differ from cuBLASLt's for {MIN_ROWS} rows"),
+                // cuBLASLt has no such kernel. If the GPU has failed, the next call fails too.
+                Err(cuda::Error::Failed { call, message }) => format!("{call} failed: {message}"),
+                Err(error) => error.raise(),
+            };
+            let kernel = find_thin_kernel(rows).unwrap_or("cuBLASLt's kernel");
+            tracing::warn!(
+                "a slower product replaces {kernel} for {rows} × {inputs} × {outputs}: {reason}"
+            );
+            false
         })
     }
 }
@@ -167,6 +179,7 @@ mod tests {
         let weight = Matrix::new(weight, inputs).transposed();
         let bias = gpu.upload(&rng.next_floats(outputs));
         let addend = rng.next_floats(MIN_ROWS * outputs);
+        let products = CublasProducts::new(&crate::gpu::network::SOURCES[1]);
 
         for (bias, accumulate) in [(None, false), (Some(&bias), true)] {
             let multiply = |rows: usize| {
@@ -177,6 +190,8 @@ mod tests {
             let expected = multiply(MIN_ROWS);
             for rows in [1, 2, 3, 8] {
                 assert_eq!(multiply(rows), expected[..rows * outputs], "{rows} rows");
+                let is_accepted = products.is_invariant(&weight, rows, bias.is_some(), accumulate);
+                assert!(is_accepted, "{rows} rows do not fall back to cuBLASLt");
             }
         }
     }

@@ -219,7 +219,7 @@ INLINE void attend(float* out, bf16* near, float* partial, const float* queries,
         float sums[SIZE / 8][4] = {};
         Softmax span[2] = {{NO_SCORE, 0}, {NO_SCORE, 0}};
 #pragma unroll 1
-        for (const int span_end = min(key + SPAN, end); key < span_end; key += STEP, stage = (stage + 1) % STAGES) {
+        for (bool is_in_span = true; is_in_span; key += STEP, stage = (stage + 1) % STAGES, is_in_span = key < end && key % SPAN) {
             wait_for_copies<STAGES - 2>();
             Products::publish_copies();
             __syncthreads();
@@ -273,19 +273,22 @@ INLINE void attend(float* out, bf16* near, float* partial, const float* queries,
         }
     }
 
+    // Reading the tile again leaves the loops above enough registers on sm_100.
+    const unsigned first_query = ((const volatile unsigned*)tiles)[0], first_slot = ((const volatile unsigned*)tiles)[3];
+    const bool is_whole = first_slot == WHOLE;
 #pragma unroll
     for (int half = 0; half < 2; half++) {
         const int index = own + 8 * half;
         if (index >= count) break;
-        const i64 at = slot == WHOLE ? result_start(first + index, head, heads, group) : ((i64)(slot + index) * heads + head) * (SIZE + 2);
-        const float factor = slot == WHOLE ? 1 / whole[half].total : 1;
-        float* floats = slot == WHOLE ? out : partial;
-        if (slot != WHOLE && t == 0) *(float2*)(partial + at + SIZE) = make_float2(whole[half].largest, whole[half].total);
+        const i64 at = is_whole ? result_start(first_query + index, head, heads, group) : ((i64)(first_slot + index) * heads + head) * (SIZE + 2);
+        const float factor = is_whole ? 1 / whole[half].total : 1;
+        float* floats = is_whole ? out : partial;
+        if (!is_whole && t == 0) *(float2*)(partial + at + SIZE) = make_float2(whole[half].largest, whole[half].total);
 #pragma unroll
         for (int i = 0; i < SIZE / 8; i++) {
             const float2 pair = make_float2(results[i][2 * half] * factor, results[i][2 * half + 1] * factor);
             if (floats) *(float2*)(floats + at + 8 * i + 2 * t) = pair;
-            if (slot == WHOLE) *(unsigned*)(near + at + 8 * i + 2 * t) = rounded_pair(pair.x, pair.y);
+            if (is_whole) *(unsigned*)(near + at + 8 * i + 2 * t) = rounded_pair(pair.x, pair.y);
         }
     }
 #endif
