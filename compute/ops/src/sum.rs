@@ -29,7 +29,8 @@ pub fn add_branch(
 ) -> Tensor<2> {
     assert!(bias.is_none() || stack.microbatches() == 1, "a separate bias is not stacked");
     let gpu = op_input(x.clone()).gpu().or_else(|| op_input(branch.clone()).gpu());
-    let gpu_op = gpu.map(|gpu| gpu::sums::AddResidual { gpu, shape: x.dims(), is_added: false });
+    let gpu_op =
+        gpu.map(|gpu| gpu::residual::AddResidual { gpu, shape: x.dims(), is_added: false });
 
     match (gpu_op, bias, dropout.filter(|(rate, _, mode)| *rate > 0.0 && *mode != Mode::Evaluate)) {
         (Some(gpu_op), Some(bias), None) => {
@@ -70,7 +71,7 @@ pub fn add_linear(
     };
     let sum: Tensor<2> = apply_op(product, [op_input(x), op_input(weight)]);
 
-    let gradients = gpu::sums::AddResidual { gpu, shape, is_added: true };
+    let gradients = gpu::residual::AddResidual { gpu, shape, is_added: true };
     match bias {
         Some(bias) => apply_op(gradients, [op_input(residual), op_input(sum), op_input(bias)]),
         None => apply_op(gradients, [op_input(residual), op_input(sum)]),
@@ -81,7 +82,7 @@ pub fn add_linear(
 pub fn add_bias(x: Tensor<2>, bias: Tensor<1>) -> Tensor<2> {
     match op_input(x.clone()).gpu().or_else(|| op_input(bias.clone()).gpu()) {
         Some(gpu) => {
-            apply_op(gpu::sums::AddBias { gpu, shape: x.dims() }, [op_input(x), op_input(bias)])
+            apply_op(gpu::residual::AddBias { gpu, shape: x.dims() }, [op_input(x), op_input(bias)])
         }
         None => x + bias.unsqueeze(),
     }

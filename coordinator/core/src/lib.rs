@@ -44,6 +44,7 @@ pub mod records;
 mod redundancy;
 pub mod restored;
 pub mod retention;
+mod retired_keys;
 pub mod spending;
 pub mod store_move;
 pub mod stored_run;

@@ -10,7 +10,6 @@ mod setup;
 mod templates;
 
 pub use self::templates::migrate_templates;
-pub(crate) use self::templates::{migrate_workloads, remove_retired_keys};
 use crate::kinds::endpoint::migration as endpoints;
 use crate::kinds::{self, KINDS};
 use crate::records::{ARCHIVE_HEAD_ID, ArchiveHead, KIND_ARCHIVE, RecordError, Records};

@@ -25,8 +25,9 @@ use serde_json::{Map, Value};
 
 use crate::kinds::RecordOf;
 use crate::kinds::model::Model;
-use crate::migrate::{migrate, remove_retired_keys};
+use crate::migrate::migrate;
 use crate::records::{RecordError, Records, TransactionOutcome, VersionedRecord};
+use crate::retired_keys::remove_retired_keys;
 use crate::transaction::{
     DecodeError, RecordKey, RecordWrite, Transaction, decode_from, expect_end, expect_version,
 };

@@ -53,7 +53,7 @@ pub fn check_cases() -> Vec<CheckCase> {
         super::low_rank::check_cases(),
         super::quantised::check_cases(),
         super::flat::check_cases(),
-        super::sums::check_cases(),
+        super::residual::check_cases(),
         super::norm::check_cases(),
         super::attention::check_cases(),
         super::rotary::check_cases(),

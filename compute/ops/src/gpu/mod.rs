@@ -24,9 +24,10 @@ mod output_loss;
 pub(crate) mod pooling;
 mod product;
 pub(crate) mod quantised;
+pub(crate) mod residual;
 pub(crate) mod rotary;
 mod sources;
-pub(crate) mod sums;
+mod sums;
 mod swiglu_output;
 mod values;
 

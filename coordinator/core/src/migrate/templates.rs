@@ -11,11 +11,8 @@
 use serde_json::Value;
 
 use crate::records::Records;
+use crate::retired_keys::{RETIRED_KEYS, migrate_workloads};
 use crate::transaction::{RecordKey, RecordWrite};
-
-/// The retired keys of a job or command, as `(section, key)`.
-const RETIRED_KEYS: [(&str, &str); 2] =
-    [("parallel", "reduction"), ("recovery", "join_behind_above")];
 
 /// The kinds that have templates, each with the JSON pointer to its template or its list of steps.
 pub(super) const TEMPLATE_POINTERS: [(&str, &str); 5] = [
@@ -65,30 +62,6 @@ pub fn migrate_templates(kind: &str, json: &[u8]) -> serde_json::Result<Option<V
         return Ok(None);
     }
     serde_json::to_vec(&record).map(Some)
-}
-
-/// Removes the retired keys from every job and command in a template. They can be at any depth: a
-/// step may create a schedule that starts a tuning job, for example.
-pub(crate) fn migrate_workloads(value: &mut Value) {
-    let has_field = |field: &str| value.get(field).is_some();
-    if has_field("name") && (has_field("algorithm") || has_field("argv")) {
-        remove_retired_keys(value);
-    }
-
-    match value {
-        Value::Object(fields) => fields.values_mut().for_each(migrate_workloads),
-        Value::Array(items) => items.iter_mut().for_each(migrate_workloads),
-        _ => {}
-    }
-}
-
-/// Removes the retired keys from the specification of a job or command.
-pub(crate) fn remove_retired_keys(spec: &mut Value) {
-    for (section, key) in RETIRED_KEYS {
-        if let Some(section) = spec.get_mut(section).and_then(Value::as_object_mut) {
-            section.remove(key);
-        }
-    }
 }
 
 #[cfg(test)]

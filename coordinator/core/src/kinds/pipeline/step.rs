@@ -29,8 +29,8 @@ use super::record::{CHECK_JOB_TASK, DESCRIBE_TASK, DescribeRequest, STEP_TAGS, S
 use crate::kinds::child::{ChildSpec, PREPARE_REQUEST, RequestSender, SageMakerRequest};
 use crate::kinds::task::TaskType;
 use crate::kinds::{self, ChildAction, Kind, RecordOf};
-use crate::migrate::migrate_workloads;
 use crate::names;
+use crate::retired_keys::migrate_workloads;
 use crate::transaction::RecordKey;
 
 /// Limits on the number and total size of the records created in one reconcile pass.
