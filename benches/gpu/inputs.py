@@ -19,6 +19,7 @@ BASE_MODEL = "base"
 REUSABLE_MARKER = "reusable"
 RAM_DISK = Path("/dev/shm")
 PEERS_OF_PARTS = {"speed": list(SPEED_TARGETS), "main": ["gpt2"], "lora": ["llama8b"]}
+PEERS_OF_PARTS["cnn"] = ["cnn"]
 
 
 def import_base_model(task: Task, host: Host) -> Path:

@@ -22,9 +22,10 @@ import torch
 from torch import Tensor
 from torch.nn.attention import SDPBackend, sdpa_kernel
 
+from gpu.pytorch_cnn import ImagePeer
 from gpu.pytorch_model import LanguageModel, LoraModel
 from gpu.sample_order import sample_order
-from gpu.workloads import WORKLOADS, Workload
+from gpu.workloads import TINY_IMAGES, WORKLOADS, ImageWorkload, Workload
 
 # The layout of training/data/src/text/pack.rs.
 PACK_HEADER = struct.Struct("<8sIIIIQ64x")
@@ -141,6 +142,35 @@ class Peer:
         # Reading the loss waits for the GPU.
         assert math.isfinite(loss.item()), "the loss is not finite"
 
+    def time_chats(self, batches: list[list[int]]) -> float:
+        """Returns the tokens per second of LoRA with the defaults of PEFT and the Trainer: nothing is
+        compiled, and each batch is padded to its longest chat. `batches` has the lengths of the chats.
+        """
+        with torch.device(self.device):
+            lora = LoraModel(self.workload.model, self.workload.lora_rank)
+        optimizer = torch.optim.AdamW(lora.decayed_parameters(), 5e-5, fused=True)
+
+        def train_on(lengths: list[int]) -> None:
+            size = (len(lengths), max(lengths))
+            tokens = torch.randint(self.workload.model.vocabulary, size, device=self.device)
+            mask = (torch.arange(size[1]) < torch.tensor(lengths)[:, None]).to(self.device)
+            labels = tokens.masked_fill(~mask, -100)
+            with torch.autocast(self.device, torch.bfloat16):
+                loss = lora.model(input_ids=tokens, attention_mask=mask.long(), labels=labels).loss
+            loss.backward()
+            torch.nn.utils.clip_grad_norm_(lora.decayed_parameters(), 1.0)
+            optimizer.step()
+            optimizer.zero_grad()
+            # The Trainer also reads each loss.
+            assert math.isfinite(loss.item()), "the loss is not finite"
+
+        # The first pass allocates the memory, and prepares the kernels for each length.
+        for _ in range(2):
+            started = time.perf_counter()
+            for lengths in batches:
+                train_on(lengths)
+        return sum(map(sum, batches)) / (time.perf_counter() - started)
+
     def train(self, spec: dict[str, Any], weights: str, train: str, validation: str) -> Any:
         """Trains as the job with this `spec` does, from the same weights and on the same batches."""
         recipe, steps = spec["hyperparameters"], spec["stop"]["max_steps"]
@@ -177,7 +207,11 @@ def main() -> None:
     responses = os.fdopen(os.dup(1), "w")
     os.dup2(2, 1)
     name, device = sys.argv[1:]
-    peer = Peer(WORKLOADS[name] if device == "cuda" else WORKLOADS[name].shrink(), device)
+    peer: Peer | ImagePeer
+    if name == "cnn":
+        peer = ImagePeer(ImageWorkload() if device == "cuda" else TINY_IMAGES, device)
+    else:
+        peer = Peer(WORKLOADS[name] if device == "cuda" else WORKLOADS[name].shrink(), device)
     for line in sys.stdin:
         arguments = json.loads(line)
         response = getattr(peer, arguments.pop("method"))(**arguments)

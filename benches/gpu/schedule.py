@@ -7,7 +7,7 @@ from collections.abc import Callable
 from concurrent import futures
 from dataclasses import dataclass
 
-from gpu import bits, checkpoints, fp8, lora, main_job, serving, speed, tools
+from gpu import bits, checkpoints, cnn, fp8, lora, main_job, recovery, serving, speed, tools
 from gpu.host import Host, prepare_environment
 from gpu.inputs import Inputs
 from gpu.report import Report
@@ -33,9 +33,11 @@ PARTS = {
     "fp8": Part(fp8.measure, 300, False, "the loss and the bits in FP8"),
     "speed": Part(speed.measure, 300, True, "speed, memory, start and plan of four jobs"),
     "kernels": Part(tools.run_gpu_bench, 180, True, "checks, times and profiles of `gpu-bench`"),
-    "lora": Part(lora.measure, 300, True, "the start and the speed of LoRA on an 8B model"),
+    "lora": Part(lora.measure, 380, True, "the start and the speed of LoRA on an 8B model"),
     "serving": Part(serving.measure, 200, True, "an 8B model under load"),
     "checkpoints": Part(checkpoints.measure, 240, True, "how long checkpoints stop training"),
+    "recovery": Part(recovery.measure, 200, True, "PyTorch programs after a killed rank"),
+    "cnn": Part(cnn.measure, 90, True, "the speed of the image classifier"),
 }
 
 

@@ -55,6 +55,19 @@ class Workload:
         return {f"hyperparameters.{key}": shape[key] for key in shape} | self.batch_settings()
 
 
+@dataclass(frozen=True)
+class ImageWorkload:
+    """A residual network on square colour images. The defaults have the stages of ResNet-18."""
+
+    width: int = 64
+    stages: int = 4
+    blocks: int = 2
+    side: int = 128
+    classes: int = 10
+    batch: int = 256
+
+
+TINY_IMAGES = ImageWorkload(width=8, stages=2, blocks=1, side=16, batch=8)
 WORKLOADS = {
     "gpt2": Workload(GPT2, 64, 1024),
     "gpt2-short": Workload(GPT2, 8, 1024),
