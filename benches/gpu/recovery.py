@@ -23,6 +23,7 @@ from gpu.jobs import Cluster, Event, parse_json_lines
 from gpu.tasks import BenchError, Task, descendants, kill_tree, tail
 
 RANKS = 2
+COMMAND_NAME = "recovery"
 SPEED_TARGET = 10
 LIMIT_SECONDS = 190
 # The longest waits for a warm server, for an event, and for the other programs' starts.
@@ -104,7 +105,7 @@ class RunningProgram:
             config = {"worker.gpus": gpus} if shares_gpu(host) else {}
             self.cluster = Cluster(task, host, config, env=env | {"COHORT_SKIP_GPU_TEST": "1"})
             command = [*self.cluster.text_command, "run", f"--ranks={RANKS}", "--gpus=1"]
-            command += ["--shared-folder", f"--spares={program.spares}"]
+            command += [f"--name={COMMAND_NAME}", "--shared-folder", f"--spares={program.spares}"]
             command += [f"--env={name}={env[name]}" for name in env.keys() - {"PYTHONPATH"}]
             command += [*program.options, "--", sys.executable, program.script]
             command += [str(task.folder), "cohort"]
@@ -112,6 +113,11 @@ class RunningProgram:
             self.process = task.spawn(command, env, stdout=log, stderr=log)
 
     def read_log(self) -> str:
+        """Returns the cluster's log of all processes, including spares, or else the launcher's output."""
+        stored = "\n".join(self.cluster.read_logs(COMMAND_NAME)) if self.cluster else ""
+        return stored or self.read_output()
+
+    def read_output(self) -> str:
         return (self.task.folder / "program.log").read_text(errors="replace")
 
     def events(self, kind: str | None = None, step: int | None = None) -> list[Event]:
@@ -129,7 +135,7 @@ class RunningProgram:
     def wait_for(self, kind: str, step: int | None = None, count: int = RANKS) -> list[Event]:
         if not self.is_true_within(EVENT_SECONDS, lambda: len(self.events(kind, step)) >= count):
             problem = f"no event `{kind}` of step {step}; the exit code is {self.process.poll()}"
-            raise BenchError(f"{problem}\n{tail(self.read_log(), 25)}")
+            raise BenchError(f"{problem}\n{tail(self.read_output(), 25)}")
         return self.events(kind, step)
 
     def has_warm_server(self) -> bool:
@@ -170,7 +176,7 @@ class RunningProgram:
         lines = [f"{it.pop('time') - start:8.2f} s {it}" for it in events]
         cluster_log = self.cluster.log_tail() if self.cluster else ""
         self.task.report.attach(
-            self.task.name, "\n".join([*lines, tail(self.read_log(), 150), cluster_log])
+            self.task.name, "\n".join([*lines, tail(self.read_output(), 150), cluster_log])
         )
 
 
