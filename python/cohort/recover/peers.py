@@ -144,12 +144,16 @@ def find_backend_error() -> str | None:
     return None
 
 
-def abort_collectives() -> None:
-    """Ends the NCCL kernels that wait for a lost peer, which leaves garbage in their outputs.
+def abort_collectives_after(seconds: float) -> None:
+    """Ends the NCCL kernels that wait for a lost peer. While one runs, CUDA may block any thread that loads a kernel
+    or frees memory.
 
-    While one runs, CUDA may block any thread that loads a kernel or frees memory.
+    An aborted kernel leaves garbage in its output, and may pass it on to a peer without an error. The delay must
+    therefore outlast any step with which a peer could still update its weights.
     """
     for backend in _nccl_backends():
         # Aborts must run side by side, because each waits for all kernels of the GPU.
         if abort := getattr(backend, "abort", None):
-            threading.Thread(target=abort, name="recover-abort", daemon=True).start()
+            timer = threading.Timer(seconds, abort)
+            timer.name, timer.daemon = "recover-abort", True
+            timer.start()
