@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import re
-import threading
 import weakref
 from contextlib import suppress
 from datetime import timedelta
@@ -124,36 +123,13 @@ def wait_for_device() -> None:
         torch.cpu.synchronize()
 
 
-def _nccl_backends() -> list[Any]:
-    backends = []
-    # The process group may just be closing.
+def find_backend_error() -> str | None:
+    """Returns the error that NCCL's watchdog has recorded. It raises none in the training thread."""
+    # The process group may just be closing, and Gloo and older releases of PyTorch cannot be asked.
     with suppress(Exception):
         for group in list(distributed.distributed_c10d._world.pg_map):
             if "nccl" in distributed.get_backend(group):
-                backends.append(group._get_backend(torch.device("cuda")))
-    return backends
-
-
-def find_backend_error() -> str | None:
-    """Returns the error that NCCL's watchdog has recorded. It raises none in the training thread."""
-    for backend in _nccl_backends():
-        # Older releases of PyTorch cannot be asked.
-        with suppress(Exception):
-            if (name := backend.get_error().name) != "SUCCESS":
-                return f"NCCL reports {name}"
+                backend: Any = group._get_backend(torch.device("cuda"))
+                if (name := backend.get_error().name) != "SUCCESS":
+                    return f"NCCL reports {name}"
     return None
-
-
-def abort_collectives_after(seconds: float) -> None:
-    """Ends the NCCL kernels that wait for a lost peer. While one runs, CUDA may block any thread that loads a kernel
-    or frees memory.
-
-    An aborted kernel leaves garbage in its output, and may pass it on to a peer without an error. The delay must
-    therefore outlast any step with which a peer could still update its weights.
-    """
-    for backend in _nccl_backends():
-        # Aborts must run side by side, because each waits for all kernels of the GPU.
-        if abort := getattr(backend, "abort", None):
-            timer = threading.Timer(seconds, abort)
-            timer.name, timer.daemon = "recover-abort", True
-            timer.start()

@@ -70,8 +70,6 @@ GRACE_SECONDS = {
 }
 # The time to finish a step that cannot be saved otherwise.
 FINISH_STEP_SECONDS = 20
-# After this time and that of a step, every living peer has finished its step or has stopped training.
-ABORT_MARGIN_SECONDS = 2
 
 
 class Training:
@@ -516,9 +514,6 @@ class Training:
         """Saves and exits the process. No more user code runs, because it might report success."""
         with self._lock:
             self.hangs.disable()
-            # This thread never releases the lock, so no update can use the gradients of an aborted collective.
-            if not self.saves_together:
-                peers.abort_collectives_after(ABORT_MARGIN_SECONDS + self.hangs.longest_step)
             self._save_and_flush("the loss of another process" if error else "SIGTERM")
 
             # Wait for SIGTERM, so that the cluster sees the lost process exit first.

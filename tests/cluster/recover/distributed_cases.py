@@ -6,9 +6,7 @@ Usage: distributed_cases.py FOLDER LIBRARY [CASE...]
 import importlib
 import signal
 import sys
-import threading
 from pathlib import Path
-from types import SimpleNamespace
 
 import programs
 import sharded_programs
@@ -24,35 +22,11 @@ class ShardedJob(ComparedJob):
     program = staticmethod(getattr(sharded_programs, LIBRARY))
 
 
-def block_saves_until_an_abort():
-    """Makes a survivor's save wait for its collectives, as CUDA may."""
-    peers, training = (
-        next(it for name, it in sys.modules.items() if name.endswith(f".recover.{module}"))
-        for module in ("peers", "training")
-    )
-    is_aborted = threading.Event()
-    original_save = training.Training._save_last_step
-
-    def abort():
-        # The survivor's training thread then continues, with NaN in its gradients.
-        print("the late group is aborted", flush=True)
-        torch.distributed.group.WORLD.abort()
-        is_aborted.set()
-
-    def save(self, reason):
-        is_aborted.wait()
-        original_save(self, reason)
-
-    peers._nccl_backends = lambda: [SimpleNamespace(abort=abort)]
-    training.Training._save_last_step = save
-
-
 class LateJob(SimulatedJob):
     @staticmethod
     def program(log):
         late_backend.install()
         torch.distributed.init_process_group("late")
-        block_saves_until_an_abort()
         # The Trainer's filter reads the loss, which would wait for a GPU.
         settings = (
             {"logging_nan_inf_filter": False, "eval_strategy": "no"}
@@ -93,7 +67,6 @@ def a_survivor_does_not_update_behind_a_dead_collective():
     job = LateJob("late")
     job.interrupt(2, "forward 3", 1)
     job.assert_output_contains("saved step 3 after SIGTERM")
-    job.assert_output_contains("the late group is aborted")
     baseline = LateJob("late-plain", recover=False).finish(2)
     programs.assert_same_results(job.finish(2).folder, baseline.folder)
 
