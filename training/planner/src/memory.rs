@@ -22,7 +22,7 @@ const PROCESS_OVERHEAD_BYTES: f64 = 110.0 * 1024.0 * 1024.0;
 /// Measured as the difference between the trainer's peak memory and the other terms.
 const ALLOCATOR_OVERHEAD: f64 = 0.04;
 const CUBLAS_WORKSPACE_BYTES: f64 = 32.0 * 1024.0 * 1024.0;
-const MAX_ATTENTION_WORKSPACE_BYTES: f64 = 1024.0 * 1024.0 * 1024.0;
+const MAX_ATTENTION_WORKSPACE_BYTES: f64 = 2.0 * 1024.0 * 1024.0 * 1024.0;
 /// The most values that an ordered reduce-scatter on GPUs handles at once.
 const SCATTER_PIECE_LEN: f64 = collective::nccl::DEFAULT_PIECE_LEN as f64;
 

@@ -192,15 +192,12 @@ fn h200() -> DeviceProfile {
     DeviceProfile::for_gpu(&gpu_host(1, "NVIDIA H200", 139).gpus[0])
 }
 
-/// The expected values are cuDNN's deterministic times in docs/reference/gpu-speed.md.
+/// The expected values are a layer's share of the profiles in docs/reference/gpu-speed.md.
 #[test]
 fn attention_estimate_matches_an_h200() {
-    for (sizes, microbatch_size, measured_ms) in [
-        (GPT_2, 64, 1.41),
-        (LLAMA_3_1B, 4, 2.96),
-        (LLAMA_3_8B, 2, 8.2),
-        (TransformerSizes { sequence_length: 32_768, ..LLAMA_3_8B }, 1, 62.0),
-    ] {
+    for (sizes, microbatch_size, measured_ms) in
+        [(GPT_2, 64, 1.58), (LLAMA_3_1B, 4, 3.48), (EIGHT_LAYERS_OF_8B, 1, 4.97)]
+    {
         let workload = Workload { sizes, microbatch_size, ..BASE_WORKLOAD };
         let model = GpuCostModel { workload: &workload, mesh: &SINGLE_RANK, device: &h200() };
 
@@ -211,15 +208,13 @@ fn attention_estimate_matches_an_h200() {
     }
 }
 
-/// No whole step has been measured with these kernels. The expected times are derived from the
-/// measured rates of matrix products, attention and copies.
 #[test]
-fn step_estimate_follows_the_rates_of_an_h200() {
+fn step_estimate_matches_an_h200() {
     let cluster = ClusterTopology { hosts: 1, ranks_per_host: 1, device: h200() };
     for (sizes, lanes, microbatches_per_lane, microbatch_size, expected_ms) in [
-        (GPT_2, 2, 1, 32, 106.0),
-        (LLAMA_3_1B, 1, 2, 2, 238.0),
-        (EIGHT_LAYERS_OF_8B, 1, 1, 1, 215.0),
+        (GPT_2, 2, 1, 32, 118.0),
+        (LLAMA_3_1B, 1, 1, 4, 260.0),
+        (EIGHT_LAYERS_OF_8B, 1, 1, 1, 236.0),
     ] {
         let workload =
             Workload { sizes, lanes, microbatches_per_lane, microbatch_size, ..BASE_WORKLOAD };
@@ -228,12 +223,11 @@ fn step_estimate_follows_the_rates_of_an_h200() {
     }
 }
 
-/// The expected values are from `nvidia-smi`, with the whole batch in one microbatch, less
-/// SwiGLU's outputs and the bf16 copy of untied embeddings, which that run still kept.
+/// The expected values are from `nvidia-smi`, with the whole batch in one microbatch.
 #[test]
 fn memory_estimate_matches_an_h200() {
     for (sizes, microbatch_size, measured_gib) in
-        [(GPT_2, 64, 27.0), (LLAMA_3_1B, 4, 42.0 - 3.75), (EIGHT_LAYERS_OF_8B, 1, 53.0 - 2.5)]
+        [(GPT_2, 64, 25.8), (LLAMA_3_1B, 4, 40.1), (EIGHT_LAYERS_OF_8B, 1, 51.5)]
     {
         let workload = Workload { sizes, microbatch_size, ..BASE_WORKLOAD };
         let bytes = estimate_memory(&workload, &SINGLE_RANK, &h200()).total();

@@ -20,6 +20,9 @@ use super::product::MatmulOutput;
 const MIN_ROWS: usize = 128;
 /// A weight uses cuBLASLt only if this many rows give the same bits as the fewest.
 const TRIAL_ROWS: usize = 256;
+/// For smaller weights, such as those of the check at the start, cuBLASLt often adds in another
+/// order, and every kernel is fast.
+const MIN_REPORTED_WEIGHTS: usize = 1 << 16;
 
 pub(super) static THIN_SOURCE: Source = cuda::source!("thin_product.cu");
 /// The kernels of `thin_product.cu`, each with the most rows that it takes.
@@ -129,9 +132,11 @@ impl CublasProducts {
                 Err(error) => error.raise(),
             };
             let kernel = find_thin_kernel(rows).unwrap_or("cuBLASLt's kernel");
-            tracing::warn!(
-                "a slower product replaces {kernel} for {rows} × {inputs} × {outputs}: {reason}"
-            );
+            if inputs * outputs >= MIN_REPORTED_WEIGHTS {
+                tracing::warn!(
+                    "a slower product replaces {kernel} for {rows} × {inputs} × {outputs}: {reason}"
+                );
+            }
             false
         })
     }

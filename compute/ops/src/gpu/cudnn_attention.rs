@@ -15,8 +15,8 @@ use super::fast_attention::compare_with_generic;
 use crate::attention::HeadLayout;
 use crate::sequences::Sequences;
 
-/// The most memory that one call's scores take.
-const MAX_WORKSPACE_BYTES: usize = 1 << 30;
+/// The most memory that one call's scores take. Smaller calls leave parts of the GPU idle.
+const MAX_WORKSPACE_BYTES: usize = 2 << 30;
 /// Other architectures need other engines for determinism, and have not been tried.
 const HOPPER: u32 = 90;
 /// The side of cuDNN's tiles. Shorter sequences gain nothing.

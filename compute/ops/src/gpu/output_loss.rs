@@ -1,13 +1,15 @@
 //! A model's output layer and its loss as one operation on a GPU. The logits never become a tensor:
 //! their rows are padded for wide accesses, and one kernel replaces them with their gradient.
 
+use std::ops::Range;
+
 use burn::backend::flex::FlexTensor;
 use burn::tensor::Tensor;
 use cuda::{Buffer, Gpu};
 
 use super::cross_entropy::{RowLosses, targets_tensor};
 use super::linear::take_columns;
-use super::product::{MatmulOperand, matmul, matmul_f32, matmul_onto};
+use super::product::{MatmulOperand, matmul, matmul_f32, matmul_into, matmul_onto};
 use super::{
     CheckCase, GpuValues, PACK_LEN, add_values, to_compute_values, to_gpu_values, wrap_tensor,
 };
@@ -78,8 +80,7 @@ impl OutputLoss {
         let Self { classes, stride, .. } = *self;
         let OutputLossState { x, d_logits, weight_gradient_sum: sum, .. } = saved;
         if self.is_transposed {
-            let d_logits = MatmulOperand::padded(d_logits, classes, stride);
-            return matmul_onto(&d_logits.transposed(), &x, sum).into();
+            return self.transposed_weight_gradient(&x, d_logits, sum).into();
         }
 
         let d_logits = MatmulOperand::new(d_logits, stride);
@@ -89,6 +90,34 @@ impl OutputLoss {
         let padded_gradient = matmul_f32(&x.transposed(), &d_logits).into();
         let gradient = take_columns(&padded_gradient, [stride, 0, classes], 1.0);
         sum.into_iter().map(GpuValues::from).fold(gradient, add_values)
+    }
+
+    /// The classes after the last whole pack get a product of their own, because cuBLASLt takes
+    /// 1.6 times as long for an odd number of rows.
+    fn transposed_weight_gradient(
+        &self,
+        x: &MatmulOperand,
+        d_logits: GpuValues,
+        sum: Option<Buffer>,
+    ) -> Buffer {
+        let Self { gpu, inputs, classes, stride, .. } = *self;
+        let accumulate = sum.is_some();
+        let out = sum.map_or_else(|| gpu.alloc_uninit(classes * inputs), Buffer::into_unique);
+        let multiply = |d_logits: GpuValues, stride: usize, classes: Range<usize>| {
+            let d_logits = MatmulOperand::padded(d_logits, classes.len(), stride).transposed();
+            let out = out.view(classes.start * inputs..classes.end * inputs);
+            matmul_into(&d_logits, x, &out, accumulate);
+        };
+
+        let packed = classes / PACK_LEN * PACK_LEN;
+        if packed < classes {
+            let last_pack = take_columns(&d_logits, [stride, packed, PACK_LEN], 1.0);
+            multiply(last_pack, PACK_LEN, packed..classes);
+        }
+        if packed > 0 {
+            multiply(d_logits, stride, 0..packed);
+        }
+        out
     }
 }
 
