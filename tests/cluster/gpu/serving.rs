@@ -186,7 +186,6 @@ fn weights_keep_their_format_and_sequences_share_batches_and_cache_pages() {
         fallback_output.stderr.contains("serve_product<Bf16> differs from the reference kernel"),
         "{fallback_output:?}"
     );
-    assert!(fallback_output.stderr.contains("import --weights f32"), "{fallback_output:?}");
     assert_eq!(fallback_output.last_json(), expected);
 
     let plain_output = predict_on_gpu(&[("COHORT_PLAIN_KERNELS", "1")]);

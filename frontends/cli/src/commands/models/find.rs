@@ -30,7 +30,7 @@ use super::store_uri::StoredModelUri;
 use crate::args::GlobalArgs;
 use crate::commands::import::on_demand;
 use crate::commands::{catalogue, record_lookup};
-use crate::context::{ClusterAccess, connect};
+use crate::context::{ClusterAccess, cluster_dir, connect};
 use crate::error::{CliError, ErrorContext, Result};
 use crate::hub::HubUri;
 use crate::output;
@@ -645,6 +645,12 @@ pub(in crate::commands) async fn resolve_base_model(
         let message = format!("model.from = `{}`: there is no such folder", model.from);
         return Err(CliError::new(ExitClass::NotFound, message));
     }
+
+    // With --local, the settings file is for the cluster in the folder, which has not started yet.
+    let is_in_folder = global.own_cluster.0
+        && ClusterAccess::read(&cluster_dir(global)).is_ok_and(|access| access.is_local());
+    let config = global.config.clone().filter(|_| !is_in_folder);
+    let global = &GlobalArgs { config, ..global.clone() };
 
     let (access, store_config) = ClusterAccess::find(global)?;
     let client = RecordReader::open(global, &access).await?;
