@@ -332,7 +332,7 @@ def export_torch(method: ModelMethod, graph_spec: GraphSpec, sample: list[Any]) 
     if locations and (branches := locations & find_value_reads(model, arguments)):
         raise OptimizationError(
             f"{min(branches)} depends on the input's values in Python, but a graph would always take "
-            "the path of one row; use torch.where, or torch.jit.script"
+            "the path of one row; use torch.where"
         )
 
     # The others test shapes or constants. A dimension that never varied in the samples is fixed.

@@ -60,19 +60,24 @@ def require_single_file(files: list[Path]) -> Path:
     return files[0]
 
 
+def load_torchscript(path: Path, device: str, advice: str) -> Any:
+    """Loads a TorchScript file. `advice` tells the user what to do with any other file."""
+    # PyTorch 2.16 no longer exports this function as `torch.jit.load`.
+    from torch.jit import _serialization
+
+    try:
+        return _serialization.load(path, map_location=device)
+    except RuntimeError as error:
+        raise Unusable(f"{path.name} is not TorchScript: {advice}") from error
+
+
 def load(path: Path, device: str = "cpu") -> Any:
     if graphs.is_graph(path):
         return graphs.load(path)
 
     header = read_header(path)
     if path.suffix in TORCH_SUFFIXES:
-        import torch
-
-        try:
-            return torch.jit.load(path, map_location=device)
-        except RuntimeError as error:
-            advice = "save it with torch.jit.save, or write an inference.py with model_fn"
-            raise Unusable(f"{path.name} is not TorchScript: {advice}") from error
+        return load_torchscript(path, device, "write an inference.py whose model_fn loads it")
 
     # `ccopy_reg` starts a pickled object in protocols 0 and 1.
     is_pickle = (

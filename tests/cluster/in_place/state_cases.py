@@ -94,7 +94,7 @@ def buffers_may_grow_or_appear():
 @register_case
 def torchscript_buffers_and_opaque_attributes_are_accepted():
     def create_scripted():
-        return nn.Sequential(torch.jit.script(nn.BatchNorm1d(4)), Linear())
+        return nn.Sequential(torch.jit._script.script(nn.BatchNorm1d(4)), Linear())
 
     class Mapped(Linear):
         def remember(self, row):

@@ -22,7 +22,7 @@ NESTED_INFERENCE_CALL = (
 )
 EXPORT_SCRIPT = """import onnxruntime.datasets as data, shutil, torch
 shutil.copy(data.get_example("mul_1.onnx"), "graph/1/model.onnx")
-torch.jit.trace(torch.nn.ReLU(), torch.ones(1).half()).save("script/1/model.pt")"""
+torch.jit._trace.trace(torch.nn.ReLU(), torch.ones(1).half()).save("script/1/model.pt")"""
 IO_CONFIG = 'max_batch_size: 2 input {name: "x" data_type: TYPE_%s dims: 2} # A remark.\n'
 IO_CONFIG += 'output [{name: "y", data_type: TYPE_%s, dims: [-1]}] '
 ENSEMBLE_STEP = (

@@ -38,7 +38,7 @@ trainer.save_model()
 const TORCH_SCRIPT: &str = r#"
 import os, pathlib, torch
 os.chdir(os.environ["CLUSTER_MODEL_DIR"])
-torch.jit.script(torch.nn.ReLU()).save("model.pt")
+torch.jit._script.script(torch.nn.ReLU()).save("model.pt")
 for name in ("config.json", "optimizer.pt"): pathlib.Path(name).write_text("{}")
 pathlib.Path("inference.py").write_text("""
 def predict_fn(data, model, context=None):

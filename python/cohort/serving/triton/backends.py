@@ -13,6 +13,7 @@ import numpy
 
 from .. import calls, graphs, script
 from ..formats import RequestError
+from ..models import load_torchscript
 from ..script import Unusable
 from . import config, tensors, utils
 from .tensors import NamedArrays
@@ -133,10 +134,8 @@ class TorchScriptBackend:
     def __init__(self, model_config: config.Config, path: Path, use_gpu: bool) -> None:
         self.torch = torch = importlib.import_module("torch")
         self.device = "cuda" if use_gpu and torch.cuda.is_available() else "cpu"
-        try:
-            self.module = torch.jit.load(path, map_location=self.device).eval()
-        except RuntimeError as error:
-            raise Unusable(f"{path.name} is not TorchScript: use torch.jit.save") from error
+        advice = "export the model to ONNX, or load it in a model.py with the Python backend"
+        self.module = load_torchscript(path, self.device, advice).eval()
 
         arguments = self.module.forward.schema.arguments[1:]
         self.takes_dict = str(arguments[0].type).startswith("Dict") if arguments else False
