@@ -28,7 +28,7 @@ macro_rules! paged {
 /// The head sizes that have kernels for tensor cores, and those kernels.
 const FAST_HEAD_DIMS: [usize; 2] = [64, 128];
 pub(super) static FAST_SOURCES: [Source; 2] = [paged!(64, 0, ""), paged!(128, 0, "")];
-/// The same kernels with `wgmma` for prompts, and the one architecture that has it.
+/// Variants of these kernels that compute a prompt's attention with `wgmma`, which only sm_90 has.
 pub(super) static WARPGROUP_SOURCES: [Source; 2] =
     [paged!(64, 1, ", wgmma"), paged!(128, 1, ", wgmma")];
 const WARPGROUP_ARCHITECTURE: u32 = 90;

@@ -26,10 +26,10 @@ use crate::fused::{as_slice, contiguous};
 /// a new address before mutating them on the host, so a modified tensor no longer finds the entry.
 type BufferRegistry = HashMap<usize, (Weak<Bytes>, GpuValues, Byproducts)>;
 
-/// What the operation that computed a tensor leaves for the next one, besides the values.
+/// Extra results of the operation that produced a tensor, which the next operation can reuse.
 #[derive(Clone, Default)]
 pub(super) struct Byproducts {
-    /// What an operation may save in place of the values.
+    /// Recomputes the tensor in the backward pass, so that its values need not be saved.
     pub recomputed: Option<SwiGluOutput>,
     pub magnitudes: Option<Magnitudes>,
 }

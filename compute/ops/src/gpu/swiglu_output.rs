@@ -17,7 +17,7 @@ use crate::linear::Activation;
 use crate::matrices::MatrixGuard;
 use crate::stack::Stack;
 
-/// What a later operation saves in place of SwiGLU's output.
+/// A handle that recomputes SwiGLU's output. The next layer saves it instead of that output.
 #[derive(Clone, Debug)]
 pub(super) struct SwiGluOutput(Arc<Mutex<State>>);
 
